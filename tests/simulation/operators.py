@@ -278,12 +278,18 @@ class Operator:
 
     def _end_with_last_checkpoint(self, site):
         coordinator = self.coordinator
-        last = max(self.invariants.survey().find_recorded()).step
-        if last < coordinator.settings.num_steps:
+
+        def find_last():
+            return max(self.invariants.survey().find_recorded()).step
+
+        if find_last() < coordinator.settings.num_steps:
             self.world.note_recovery("`steps` is lowered as advised")
-            settings = dataclasses.replace(coordinator.settings, num_steps=last)
-            coordinator.settings = settings
-            coordinator.stop()
+            with coordinator.held():
+                coordinator.stop()  # The other sites may still save a later step.
+                settings = coordinator.settings
+                coordinator.settings = dataclasses.replace(
+                    settings, num_steps=find_last()
+                )
 
     def _follow_own_site(self, coordinator):
         self._follow_advice(self.own_site, self.own_site.commands[-1].error)

@@ -20,8 +20,10 @@ import numpy as np
 from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.stages.step import StageStepper
 from diamond.runtime.checkpoints import leaves
+from diamond.runtime.federation.messages.protocol import SUMMARY
 from diamond.runtime.federation.state.site_store import SiteStore
 from diamond.runtime.storage.run_layout import PRIVACY_FILE
+from diamond.runtime.storage.sites import FIRST_STEP
 from tests.simulation.hub import BASE_NAME
 from tests.simulation.scheduler import get_process
 from tests.simulation.survey import Checkpoint, read_checkpoints
@@ -79,14 +81,22 @@ class States:
     def begin(self, history, start):
         settings = self._settings
         updates = self.histories[start.history].updates[: start.step]
-        update = Update(settings.rate, settings.num_replicas, settings.file)
-        updates += [update] * (settings.num_steps - start.step)
+        first_step = sum(x.file != settings.file for x in updates)
+        # A file keeps the step for which it was described, also if a loss follows.
+        [description, *_] = self._world.records.latest["gathered"][SUMMARY]
+        first_step = max(first_step, (description or {}).get(FIRST_STEP, 0))
+        updates += [
+            Update(
+                settings.rate, settings.num_replicas, settings.file, step - first_step
+            )
+            for step in range(start.step, settings.num_steps)
+        ]
         self.histories[history] = History(start, updates, settings.num_stages)
         self.latest = history
 
     def is_undone(self, checkpoint):
         """Returns whether the latest history does not lead through a checkpoint."""
-        end = Checkpoint(self._settings.num_steps, self.latest)
+        end = Checkpoint(len(self.histories[self.latest].updates), self.latest)
         while end.history not in (checkpoint.history, None):
             end = self.histories[end.history].start
         return checkpoint.step > end.step

@@ -244,11 +244,14 @@ class Update(NamedTuple):
     Attributes:
         groups: Pairs of a parameter's name and the replicas whose gradients count. They
             differ between stages if a replica is lost in the middle of the step.
+        position: How many batches of its file lie between the file's first step and
+            this one. It is negative if the run has gone back behind that step.
     """
 
     rate: float
     num_replicas: int
     file: str
+    position: int
     groups: frozenset = frozenset()
 
 
@@ -352,8 +355,7 @@ class Reference:
         if updates not in self._states:
             *earlier, update = updates
             params, momentum = map(dict, self.compute(tuple(earlier)))
-            index = sum(x.file == update.file for x in earlier)
-            gradients = self._list_gradients(params, index, update)
+            gradients = self._list_gradients(params, update)
             for name, group in update.groups:
                 mean = np.mean([gradients[rank][name] for rank in group], axis=0)
                 momentum[name] = MOMENTUM * momentum[name] + mean
@@ -361,7 +363,7 @@ class Reference:
             self._states[updates] = params, momentum
         return self._states[updates]
 
-    def _list_gradients(self, params, index, update):
+    def _list_gradients(self, params, update):
         """Returns the gradient of each replica's share of a batch."""
         tree = jax.tree.unflatten(self._structure, params.values())
         size = BATCH // update.num_replicas
@@ -370,7 +372,7 @@ class Reference:
         data = self._data[update.file]
         if update.file != FILES[0]:
             data = dataclasses.replace(data, row_offset=data.num_examples)
-        batches = [data.batch_at(index, rows) for rows in shares]
+        batches = [data.batch_at(update.position, rows) for rows in shares]
         return [_name_params(self._differentiate(tree, batch)) for batch in batches]
 
 
