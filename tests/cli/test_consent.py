@@ -343,7 +343,7 @@ def test_files_have_a_version_and_a_later_one_is_refused(tmp_path):
     SiteFile().write(tmp_path)
     Authority.create(tmp_path, name="a", num_sites=2, address="a.example:7")
     for path in (tmp_path / "site.json", tmp_path / "sites/sites.json"):
-        path.write_text(path.read_text().replace('"version": 5', '"version": 6'))
+        path.write_text(path.read_text().replace('"version": 6', '"version": 7'))
     for read in (read_site_file, lambda path: Authority.open(path).num_sites):
         with pytest.raises(SetupError, match="later version"):
             read(tmp_path)

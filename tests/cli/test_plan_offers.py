@@ -72,7 +72,7 @@ def test_each_site_gets_its_card_and_its_link(call):
         (["l4,1,1", "l4,0,100"], ".", "'l4,0,100'"),
         (["l4,1,1", "measured,1,1"], ".", "'measured,1,1'"),
         (["rtx2080,20,100"], ".", "gpu(memory"),
-        (["l4,20,100"], "nowhere", "cannot read nowhere/config.json"),
+        (["l4,20,100"], "nowhere", "neither a folder nor a name on the Hub"),
         ([], ".", "go together"),
     ],
 )
