@@ -376,7 +376,8 @@ def _restore_later(strike, machine):
 
     def list_keys():
         invitation = strike.site.invitation if machine is strike.site else None
-        return strike.coordinator.num_rebuilds, invitation
+        # A branch is another run, with keys of its own.
+        return strike.coordinator.num_rebuilds, invitation, machine.origin
 
     backup = tempfile.mkdtemp(dir=strike.world.folder)
     shutil.copytree(machine.run_dir, backup, dirs_exist_ok=True)

@@ -116,7 +116,7 @@ class Invariants:
             self._ever_recorded |= new
             self.consent.note_recorded(list_kept(record))
             survey = self.survey()
-            self._note_masked_saves(survey)
+            self.note_masked_saves(survey)
             if max(set(self._recorded) - new, default=None) in survey.find_copied():
                 # Nothing is saved during a pause for a chat, so nothing is copied.
                 self._nothing_to_copy_until = self._world.scheduler.now
@@ -135,7 +135,7 @@ class Invariants:
             self._world.announce(f"records step {max(new).step}")
             self._world.announce("records a checkpoint")
 
-    def _note_masked_saves(self, survey):
+    def note_masked_saves(self, survey):
         """The first site's save is recorded, but under masks it takes those of all."""
         if self._settings.is_masked:
             whole = survey.find_at_sites().intersection(self._recorded)
@@ -149,7 +149,7 @@ class Invariants:
         self._world.log(f"training starts from step {step}")
         self._world.note_disturbance(seconds=0)
         survey = self.survey()
-        self._note_masked_saves(survey)
+        self.note_masked_saves(survey)
         self._require(
             step >= self.promised_step,
             f"the run had ended at step {self.promised_step}, and one disk has cost it",
@@ -338,7 +338,7 @@ class Invariants:
     def note_end(self):
         """Prepares for a second round."""
         self.has_model = False
-        self._note_masked_saves(self.survey())
+        self.note_masked_saves(self.survey())
 
     def excuse_evaluations(self):
         """Lets the log lack the evaluations so far, which count no longer."""

@@ -189,6 +189,7 @@ class Operator:
         def has_started():
             return len(self.invariants.starts) > num_starts
 
+        self.invariants.note_masked_saves(self.invariants.survey())
         # People know their own disks, and wait for a directory that is only mislaid.
         world.wait_until(lambda: has_started() or self.invariants.is_lost(steps[-1]))
         seconds = world.scheduler.random.uniform(0, MAX_THINKING_SECONDS)

@@ -65,6 +65,7 @@ from diamond.runtime.storage.event_log import EventLog
 from diamond.runtime.storage.packet_loss import write_packet_loss
 from diamond.runtime.storage.run_layout import parse_step_name
 from diamond.runtime.storage.sites import read_site_names, write_presence
+from diamond.runtime.system.origin import find_pinned_url
 from diamond.runtime.tasks.user_code.digests import add_probes
 
 MAX_CACHED = 4096  # Some keys have random names, and would fill the memory.
@@ -84,6 +85,7 @@ SKIPPED = [
     uplink.Uplink.count_acknowledgements,
     write_packet_loss,
     files.check_directory,
+    find_pinned_url,  # It would wait for git, for a time that no seed decides.
 ]
 
 
