@@ -271,8 +271,11 @@ class Invariants:
         step = result["best_step"] or settings.num_steps
         warnings = self._read_warnings()
         if settings.keeps_best and step != self._best_step:
-            self._require(not self.find_best(), f"step {step} is not the best")
-            self._require("best" in warnings, "the best step was lost in silence")
+            is_gone = not self.find_best() or self._is_best_revoked(sites)
+            self._require(is_gone, f"step {step} is not the best")
+            # Under masks, a site that is lost at the end leaves the last step unranked.
+            is_told = "best" in warnings or "lost in the last evaluation" in warnings
+            self._require(is_told, "the best step was lost in silence")
         self._world.announce(f"has the model of step {step}")
         checkpoint = Checkpoint(step, dict(self._recorded).get(step))
         is_of_one = settings.has_quorum or "could supply the model" in warnings
@@ -291,6 +294,18 @@ class Invariants:
         later = [x for x in copies if x.step > step]
         self._require(not later, f"the copies {later} hide the model")
         self._check_log()
+
+    def _is_best_revoked(self, sites):
+        """Returns whether only revoked sites, which are not awaited, have the best."""
+        best = self.find_best()
+        holders = {host for host, held in self.survey().held.items() if best & {*held}}
+        revoked = {
+            site.host
+            for site in sites
+            if not site.is_done
+            and any("was revoked" in (x.error or "") for x in site.commands)
+        }
+        return bool(holders) and holders <= revoked
 
     def _check_log(self):
         lines = (self._coordinator.run_dir / "metrics.jsonl").read_text().splitlines()

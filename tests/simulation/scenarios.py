@@ -604,6 +604,16 @@ _TEAMS = {
         starts=[0],
         best_step=8,
     ),
+    "kill_while_the_model_replaces_its_copy": _write(
+        TWO_STAGES,
+        "fetching the model from site 1",
+        "coordinator deletes MANIFEST",
+        "coordinator writes MANIFEST",
+        (faults.kill, COORDINATOR),
+        (faults.replace_site, "site0"),
+        "has the model of step 4",
+        starts=[0],
+    ),
     "full_disk_at_the_last_copy": _write(
         TWO_STAGES,
         "fetching the model from site 1",

@@ -171,16 +171,16 @@ class CopyStore:
             self._refresh()
         return checkpoint in self.copies
 
-    def preserve_newest(self, model_step: int) -> None:
-        """Puts the newest copy apart, if the final model of a step would displace it.
+    def preserve_displaced(self, model_step: int) -> None:
+        """Puts apart the needed ones of the copies that a final model would displace.
 
-        Until the last step is copied, a run that loses a disk depends on that copy.
+        A run that loses a disk depends on the newest until the last step is copied, and
+        on that of the model's own step until the model is written.
         """
-        for newest in self.copies[-1:]:
-            is_displaced = newest.step >= model_step
-            is_apart = newest in read_checkpoint_ids(self._last)
-            if is_displaced and not is_apart and self.verify(newest):
-                copy_checkpoint(self.checkpoints.path(newest.step), self._run.last_copy)
+        later = [x for x in self.copies if x.step > model_step]
+        for copy in [x for x in self.copies if x.step == model_step] + later[-1:]:
+            if copy not in read_checkpoint_ids(self._last) and self.verify(copy):
+                copy_checkpoint(self.checkpoints.path(copy.step), self._run.last_copy)
 
     def adopt_as_model(self, checkpoint: CheckpointId) -> bool:
         """Lets an intact copy stand in for the final model, if there is such a copy."""

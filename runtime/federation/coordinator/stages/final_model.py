@@ -76,7 +76,7 @@ class _Collection:
             copy_store.handover_bytes - arrived
         ):
             raise RunError(f"{problem} for the model: make room, and serve again")
-        copy_store.preserve_newest(self._step)
+        copy_store.preserve_displaced(self._step)
         num_teams = 0
         while not num_teams:
             if sites := self._choose_sites():
