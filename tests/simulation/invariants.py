@@ -279,7 +279,7 @@ class Invariants:
         self._world.announce(f"has the model of step {step}")
         checkpoint = Checkpoint(step, dict(self._recorded).get(step))
         is_of_one = settings.has_quorum or "could supply the model" in warnings
-        done = [x for x in sites if x.commands and x.commands[-1].has_succeeded]
+        done = [site for site in sites if site.is_done]
         replicas = done if settings.num_stages == 1 else []
         for machine in [self._coordinator, *replicas]:
             folder = machine.run_dir / "checkpoints" / format_step_name(step)

@@ -121,9 +121,10 @@ def _has_lost_redundancy(strike):
         return False
     if settings.num_stages == 1:  # Whole replicas are each other's only copies.
         return world.has_struck(*LOSSES)
-    # A revoked site cannot deliver its stage, and `serve` has to warn of that.
-    has_warned = any("has no copy here" in line.text for line in world.lines)
-    return has_warned and world.has_struck("revoke_site")
+    # Ctrl-C or a revocation ends the last copy, and `serve` has to warn of that.
+    serve = strike.coordinator.commands[-1]
+    is_cut_short = serve.process.was_interrupted or world.has_struck("revoke_site")
+    return is_cut_short and "has no copy here" in serve.text
 
 
 def lose_disk_after_the_end(strike):

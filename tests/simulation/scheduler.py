@@ -48,6 +48,7 @@ class Process:
         self.suspended_until = 0.0
         self.handlers = {}
         self.pending_signals = []
+        self.was_interrupted = False
 
 
 class Thread(greenlet.greenlet):
@@ -186,6 +187,7 @@ class Scheduler:
     def interrupt(self, process, number=signal.SIGINT):
         """Sends a signal. As in Python, its handler runs on the main thread."""
         process.pending_signals.append(number)
+        process.was_interrupted = True
         self.wake_all(process.threads[:1])
 
     def end_process(self, process):
