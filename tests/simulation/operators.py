@@ -191,7 +191,8 @@ class Operator:
 
         self.invariants.note_masked_saves(self.invariants.survey())
         # People know their own disks, and wait for a directory that is only mislaid.
-        world.wait_until(lambda: has_started() or self.invariants.is_lost(steps[-1]))
+        is_lost = self.invariants.is_lost
+        world.wait_until(lambda: has_started() or all(map(is_lost, steps)))
         seconds = world.scheduler.random.uniform(0, MAX_THINKING_SECONDS)
         if world.wait_until(has_started, seconds) or steps in self.coordinator.given_up:
             return
@@ -347,6 +348,10 @@ class Operator:
         if not site.is_own:  # The person at `serve` decides for that one.
             self._invite_again(site)
 
+    def _await_other_replica(self, site):
+        is_mislaid = self.world.has_struck("forget_checkpoints")
+        self.world.require(is_mislaid, f"nobody can send {site.host} its stage")
+
     def _rebuild(self, coordinator):
         self.world.require(
             self.world.has_struck("damage_record"), "the record is sound"
@@ -403,6 +408,7 @@ ADVICE = {
     "only if that is lost, the site needs a new one": Operator._replace_used_invitation,
     "site . was revoked$": Operator._undo_revocation,
     "a new invitation for the site": Operator._accept_lost_steps,
+    "if that is lost at all sites of this stage": Operator._await_other_replica,
     "record.json cannot be read.*--rebuild": Operator._rebuild,
     "was not served; choose another directory": Operator._choose_other_directory,
     "and it has none: serve with the former mesh": Operator._serve_former_cut,

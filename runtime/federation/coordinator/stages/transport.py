@@ -408,9 +408,11 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
             self.send(member, rounds.Rollback())
 
     def _refuse(self, connection: SiteConnection, checkpoint: CheckpointId) -> None:
+        # Another replica's site may have this stage, and be in the wrong directory.
+        others = " at all sites of this stage" if self._spec.num_replicas > 1 else ""
         advice = self._record.advise_on_missing(
-            "join with the run directory that has it; if that is lost, the run has to "
-            "start anew, with another --out at every machine"
+            f"join with the run directory that has it; if that is lost{others}, the "
+            "run has to start anew, with another --out at every machine"
         )
         reason = f"lacks its stage's checkpoint of step {checkpoint.step:,}"
         self._gateway.drop(connection, f"{reason}, and nobody can send it: {advice}")
