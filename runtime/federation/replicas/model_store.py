@@ -77,7 +77,7 @@ class ModelStore(SiteStore):
         state = import_replica(state, model, self._program.executables.frozen)
         has_ended = self._has_current_scheme(last_step)
         steps = (x for x in self.checkpoints.all_steps() if x <= last_step)
-        archived = filter(self._store.run.is_archived, steps)
+        archived = filter(self._is_archived, steps)
         last_kept = max([last_step if has_ended else step, *archived])
         self.checkpoints.discard_after(last_kept)
         self.checkpoints.best_step = step

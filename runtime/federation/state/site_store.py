@@ -18,7 +18,7 @@ from diamond.runtime.checkpoints.reader import CheckpointReader
 from diamond.runtime.checkpoints.store import AllCorruptError
 from diamond.runtime.console.progress import Progress
 from diamond.runtime.data.dataset import CONTENTS_KEY
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import DAMAGED
 from diamond.runtime.federation.state.cuts import is_recut, recut_meta
@@ -289,6 +289,10 @@ class SiteStore:
             state, history, is_common=False, is_from_other_replica=is_from_other_replica
         )
 
+    def _is_archived(self, step: int) -> bool:
+        with wrap_os_errors(f"{self.checkpoints.path(step)} cannot be read"):
+            return self._store.run.is_archived(step)
+
     def _write(
         self,
         state: State,
@@ -301,7 +305,7 @@ class SiteStore:
     ) -> None:
         """Writes a checkpoint, which is kept for good if an archive `is_due`."""
         # A step that is kept for good remains so when it is written again.
-        is_archived = self._store.run.is_archived(step := int(state.step)) or is_due
+        is_archived = self._is_archived(step := int(state.step)) or is_due
         meta = {HISTORY: history, IS_COMMON: is_common, ARCHIVED: is_archived}
         if is_from_other_replica:
             meta[FROM_OTHER_REPLICA] = True

@@ -78,6 +78,13 @@ def test_a_step_that_has_only_lost_its_manifest_is_not_called_damaged(open_store
     assert store.list_announced() == [CheckpointId(2, DAMAGED)]
 
 
+def test_a_manifest_that_cannot_be_read_is_named(open_store, monkeypatch):
+    store = open_store(describe(0))
+    monkeypatch.setattr(RunDirectory, "peek_at_meta", mock.Mock(side_effect=OSError))
+    with pytest.raises(SetupError, match="step-00000002 cannot be read"):
+        store.save(State(2), "a")
+
+
 def test_a_step_is_never_replaced_in_the_background(open_store, monkeypatch):
     """Its backup would be gone by the time that the write fails."""
     store = open_store(describe(0))
