@@ -156,6 +156,9 @@ class Invariants:
         )
         self.promised_step = 0
         self.consent.check_start(step, survey)
+        # The site whose report has recorded this step may have lost it just then.
+        started = {x for x in self._recorded if x.step == step}
+        self._completed |= started & survey.find_surviving()
         if self._settings.num_stages == 1 and not self._settings.is_masked:
             # Whole replicas do not wait for the only one that has finished a save.
             later = {x for x in self._completed if x.step > step}
@@ -224,7 +227,10 @@ class Invariants:
         for host, held in survey.held.items():
             if host == COORDINATOR or newest not in held:
                 continue
-            undone = [x.step for x in held if self._states.is_undone(x)]
+            # A directory that a site has left behind stays as it was.
+            folders = map(read_checkpoints, self._world.list_directories(host))
+            in_use = [x for folder in folders if newest in folder for x in folder]
+            undone = [x.step for x in in_use if self._states.is_undone(x)]
             is_clean = max(undone, default=0) <= self.starts[-1]
             self._require(is_clean, f"{host} keeps the undone steps {undone}")
             has_best = self.find_best() <= held.keys()

@@ -191,6 +191,8 @@ class Site(Machine):
         self.number = number
         self.invitation = None
         self.last_invitation = None
+        self.revoked_invitation = None
+        self.former_run_dir = None  # `serve --site` has given the site another one.
         self.new_address = None
         self.is_own = number == world.story.own_site
         if self.is_own:

@@ -22,6 +22,7 @@ MAX_SECONDS = 10 * MAX_IDLE_SECONDS
 MAX_THINKING_SECONDS = 20.0
 CHANGES = "change_rate", "change_data", "describe_other_data", "cut_anew"
 _INVITATION = re.compile(r"(diamond\d_\w+)(?:.* --coordinator (\S+))?")
+_UNINVITED = re.compile(r"(?:unless|privately to) site (\d+)")
 _MOVE = re.compile(r"site (\d+) knows this machine by .*`--coordinator (\S+)`")
 
 
@@ -100,6 +101,7 @@ class Operator:
         self._type("status", self.coordinator.run_dir, check=check)
 
     def revoke(self, site):
+        site.revoked_invitation = site.invitation
         self._revoke("revoke", self.coordinator.run_dir, "--site", site.number)
 
     def _revoke(self, *words):
@@ -120,6 +122,8 @@ class Operator:
     def _start_own_site(self, invitation, run_dir, origin):
         site = self.own_site
         site.invitation = invitation
+        if run_dir != site.run_dir:
+            site.former_run_dir = site.run_dir
         site.run_dir = run_dir
         site.origin = origin
         return site.start()
@@ -172,6 +176,21 @@ class Operator:
                 self.world.scheduler.spawn(partial(self._consider_loss, note))
             elif move := _MOVE.search(note):
                 self.world.scheduler.spawn(partial(self._follow_move, *move.groups()))
+            elif uninvited := _UNINVITED.search(note):
+                self.world.scheduler.spawn(partial(self._recall, int(uninvited[1])))
+
+    def _recall(self, number):
+        """Invites a revoked site, which at an old address never hears of that."""
+        address = f"{self.coordinator.host}:{self.coordinator.port}"
+        for site in self.sites[number : number + 1]:
+            is_revoked = site.invitation and site.invitation == site.revoked_invitation
+            if site.is_own or not is_revoked:
+                return
+            if (
+                site.new_address or read_invitation(site.invitation).address
+            ) != address:
+                site.invitation = None
+                site.kill()
 
     def _follow_move(self, number, address):
         site = self.sites[int(number)]
@@ -341,6 +360,12 @@ class Operator:
         coordinator.move(coordinator.run_dir.with_name(f"{coordinator.run_dir.name}2"))
 
     def _accept_lost_steps(self, site):
+        if (former := site.former_run_dir) and former.exists():
+            # The site has warned that this directory has its checkpoints.
+            self.world.note_recovery("the own site's directory is moved as advised")
+            shutil.rmtree(site.run_dir)
+            former.rename(site.run_dir)
+            return
         is_explained = self.world.has_struck(
             "restore_site", "restore_backup", "damage_copy", *LOSSES
         )
