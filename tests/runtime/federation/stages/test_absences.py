@@ -32,7 +32,7 @@ class Group:
         self.time, self.has_ended = 0.0, False
         self.connections, self.told, self.absences, self.dropped = {}, {}, {}, []
         self._events, self._connections = deque(), itertools.count()
-        study = MagicMock(num_sites=4, num_stages=2, num_steps=STEPS)
+        study = MagicMock(num_sites=4, num_replicas=2, num_stages=2, num_steps=STEPS)
         study.quorum = Quorum(members, GRACE)
         study.session.scheme.train = SimpleNamespace(
             archive=None, privacy=None, checkpoint=1000
