@@ -371,14 +371,22 @@ class Answers:
         if fallbacks and (not complete or complete[-1].step < max(fallbacks).step):
             by_step = {x.step: x for x in (*complete, *fallbacks)}
             complete = sorted(by_step.values())
-        start = complete[-1].step if complete else 0
         # The sites' backups lack the checkpoint that was saved last.
         newest = max((x.step for x in valid or found), default=0)
+        problem = (
+            f"the sites lack a part of the checkpoint of step {newest:,}: have each "
+            "join with its old directory as --out"
+        )
+        if not complete:
+            if backup.num_stages > 1:
+                problem += ", or serve with a copy of the lost directory as --out"
+            raise IncompleteError(problem)
+        start = complete[-1].step
         steps = StepRange(start + 1, newest)
         # A crash amid that save would have left each site an earlier checkpoint.
         num_holders = sum(bool(x.saved) for x in self._inventory.values())
         is_cut_short = start >= last and num_holders == len(backup.gathered[SUMMARY])
-        if complete and (
+        if (
             start >= newest
             or is_cut_short
             or self._accepted.covers(steps, counts_change=False)
@@ -386,16 +394,10 @@ class Answers:
             return complete
         # Only the start finds out whether `--change` is meant for something else, so
         # the record keeps the steps for it to judge.
-        if complete and self._accepted.covers(steps):
+        if self._accepted.covers(steps):
             return [*complete, *(x for x in valid if x.step > start)]
         # Going on from an older one would delete the rest of this one.
-        advice = "have each join with its old directory as --out"
-        if complete:
-            advice += (
-                f", or add `{self._accepted.ask(steps)}` to go on from step {start:,}"
-            )
-        elif backup.num_stages > 1:
-            advice += ", or serve with a copy of the lost directory as --out"
+        option = self._accepted.ask(steps)
         raise IncompleteError(
-            f"the sites lack a part of the checkpoint of step {newest:,}: {advice}"
+            f"{problem}, or add `{option}` to go on from step {start:,}"
         )
