@@ -1,4 +1,16 @@
-"""Turns each failure of a request into an error with its cause and a way out."""
+"""Turns each failure of a request into an error with its cause and a way out.
+
+Every request runs inside `explain_failures`. That first checks this machine's offline
+mode, proxies and login, and then translates what the request raises. The error's class
+tells the caller what to do:
+
+    BusyError          the Hub has a limit or a fault, so `retries.py` may wait for it
+    UnreachableError   nothing has answered, which a repetition may also mend
+    AbsentHubError     the Hub cannot be asked, so a cache may stand in for it
+    DataError          the Hub has refused, and would do so again
+
+Each of these classes derives from the one below it.
+"""
 
 import contextlib
 import os
