@@ -187,7 +187,9 @@ class BucketCopy(Disk):
                 continue
             # A step that the copy has just renamed is still whole in the bucket.
             is_whole = self._bucket.find(f"{name}/{MANIFEST_FILE}")
-            if not is_whole and f"{name}/state" in self._bucket.list_folder(name)[1]:
+            # Some stores still list a folder after its last object has been deleted, so
+            # only the shards themselves count.
+            if not is_whole and self.list_shards(path):
                 steps.append(step)
         return steps
 

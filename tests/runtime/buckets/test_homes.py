@@ -486,3 +486,23 @@ def test_the_only_old_step_is_set_aside_if_the_run_keeps_such(memory, setting):
         find_start(RunStore(run, Fingerprint({})), schedule, 1, print)
     moved = {k.replace("/state/", ".damaged/state/", 1): v for k, v in shards.items()}
     assert moved and moved.items() <= memory.read_all().items()
+
+
+def test_the_empty_folders_of_deleted_steps_are_no_steps(memory, monkeypatch):
+    with training() as save:
+        for step in (1, 2, 3, 4):
+            save(step)
+            wait_for_upload()
+    # A store that keeps its objects in a file system, such as SeaweedFS, still lists a
+    # folder for some time after its last object is gone.
+    deleted = {f"checkpoints/step-{step:08}" for step in (1, 2)}
+    empty = {"checkpoints": deleted} | {name: {f"{name}/state"} for name in deleted}
+    list_folder = Bucket.list_folder
+
+    def list_empty_folders_too(bucket, folder=""):
+        entries, folders = list_folder(bucket, folder)
+        return entries, folders | empty.get(folder, set())
+
+    monkeypatch.setattr(Bucket, "list_folder", list_empty_folders_too)
+    with open_run(to_run_path(URL), "tiny", note=pytest.fail) as run:
+        assert CheckpointStore(run.checkpoints, warn=pytest.fail).recover() == 4
