@@ -3,16 +3,24 @@
 #   make demo                     train on the digits over 8 virtual devices
 #   make test                     the cheap tests, and a whole run on each engine
 #   make test-merge               all other tests but the slow ones; TESTS=... selects
-#   make durations                measure anew which tests are cheap
-#   make test-share               a share of the slow ones; .ci/share says which
-#   make next-share               advance that number, once for each merge
+#   make test-sample              the slow ones that .ci/sample names
+#   make test-jax                 the part of the first two that depends most on JAX
+#   make test-changed             slow tests of the last change, or of all SINCE=COMMIT
+#   make sweep SEED=5000 COUNT=9  many seeds for each test of drawn cases
 #   make test-all                 all tests; in parts with SHARE=1/4, SHARE=2/4, ...
 #   make quick                    in 90 seconds, what is about the files you changed
+#   make coverage                 the share of each package's lines that a merge tests
+#   make durations                measure anew which tests are cheap
+#   make sample                   measure anew which slow ones every merge runs
 #   make docs                     build the manual as a site, in build/docs/site
 #   make test PYTHON=python3.12   the same on another interpreter
+#   make test UV=                 install with pip, even if uv is there
 
 PYTHON ?= python3
 WORKERS ?= 2
+UV ?= $(shell command -v uv)
+SEED ?= 0
+NUM_CONCERNED ?= 20
 
 SHELL := /bin/bash
 VERSION := $(shell $(PYTHON) -c 'import platform as p; print(p.python_version())' 2>/dev/null)
@@ -21,13 +29,21 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed-$(VERSION)
 PLATFORM := $(shell uname -s)-$(shell uname -m)
 RUN = runs/demo-$(shell date +%Y%m%d-%H%M%S)
-PIP := $(BIN)/python -m pip --disable-pip-version-check
-ADD_COMPILER := $(PIP) install --quiet --no-compile --no-deps -c .ci/compilers.lock --target
-WITH_EXTRAS = PYTHONPATH="$(CURDIR)/$<:$(CURDIR)/$(VENV)/jupyter"
+# Most installed modules are never imported, so bytecode is left to their first import.
+PIP_INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile
+INSTALL := $(if $(UV),"$(UV)" pip install --quiet --python $(BIN)/python,$(PIP_INSTALL))
+ADD_COMPILER := $(INSTALL) --no-deps -c .ci/compilers.lock --target
+TORCH := torch-2.13.0
+WITH_EXTRAS = PYTHONPATH="$(CURDIR)/$(VENV)/$(TORCH):$(CURDIR)/$(VENV)/jupyter:$(CURDIR)/$(VENV)/ray"
+MEASURE = CHECKOUT="$(CURDIR)" COVERAGE_PROCESS_START="$(CURDIR)/.ci/coverage.ini" \
+  COVERAGE_FILE="$(CURDIR)/.cache/coverage/$(1)"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
+# Slow tests often wait for other processes or for a thin link, so they get one more worker.
+SLOW_PYTEST := $(BIN)/python -m pytest -n $$(($(WORKERS) + 1)) --dist worksteal
 
-.PHONY: demo compilers quick test test-merge durations test-share next-share test-all
-.PHONY: environment check docs bench frontier format clean
+TESTING := quick test test-merge test-sample test-jax test-changed sweep test-all
+.PHONY: $(TESTING) coverage durations sample
+.PHONY: demo environment extras compilers check docs bench frontier format clean
 
 demo: $(STAMP)
 	$(BIN)/diamondc run examples/digits.diamond --out $(RUN)
@@ -35,7 +51,7 @@ demo: $(STAMP)
 environment: $(STAMP)
 
 # What was compiled is kept for the next time.
-quick test test-merge: export JAX_COMPILATION_CACHE_DIR ?= $(CURDIR)/.cache/compiled
+$(TESTING): export JAX_COMPILATION_CACHE_DIR ?= $(CURDIR)/.cache/compiled
 quick: $(STAMP)
 	$(BIN)/ruff check
 	$(PYTEST) -m "not slow" --changed --within 70
@@ -46,6 +62,39 @@ test: $(STAMP)
 test-merge: $(STAMP)
 	$(PYTEST) -m merge $(TESTS)
 
+test-sample: extras
+	$(WITH_EXTRAS) $(SLOW_PYTEST) -m sample $(TESTS)
+
+# Of the costly cases, these use the most of JAX's private names, tracing and compiled
+# text, or hold whole programs against the reference engine.
+JAX_TESTS := $(addprefix tests/compiler/,islands offload program step transformation test_*.py)
+test-jax: test
+	$(PYTEST) -m merge $(JAX_TESTS)
+
+test-changed: extras
+	$(WITH_EXTRAS) $(SLOW_PYTEST) --concerned $(NUM_CONCERNED) \
+	  $(if $(SINCE),--since $(SINCE))
+
+sweep: compilers
+	$(PYTEST) -m "sweep or hypothesis" --seed $(SEED) $(if $(COUNT),--count $(COUNT)) $(TESTS)
+
+test-all: TORCH := torch-2.14.1
+test-all: $(VENV)/torch-2.14.1 $(VENV)/jupyter $(VENV)/ray compilers
+	$(WITH_EXTRAS) $(PYTEST) --seed $(SEED) $(if $(SHARE),--share $(SHARE))
+
+# Under TESTS, a tier may have no case, for which pytest's status is 5. A gap in the gate
+# must not stop these targets, since `make sample` is there to close it.
+coverage: TIER = --ignore tests/test_gate.py $(TESTS) || [[ $$? == 5 ]]
+coverage: extras
+	rm -rf .cache/coverage && mkdir -p .cache/coverage
+	$(call MEASURE,fast) $(PYTEST) -m "not slow" $(TIER)
+	$(call MEASURE,sample) $(WITH_EXTRAS) $(PYTEST) -m sample $(TIER)
+	$(BIN)/python -m tests.helpers.line_coverage
+
+sample: coverage
+	$(call MEASURE,slow) $(WITH_EXTRAS) $(PYTEST) --measure-slow $(TESTS)
+	$(BIN)/python -m tests.helpers.choose_sample
+
 # A case may be cheap only because a costly one has compiled for it. The second run, which
 # lacks the costly ones, finds those.
 durations: $(STAMP)
@@ -53,32 +102,28 @@ durations: $(STAMP)
 	$(PYTEST) -m "not slow" --record-durations
 	$(PYTEST) -m "not slow and not merge" --record-durations
 
-test-share: $(VENV)/torch-2.13.0 $(VENV)/jupyter compilers
-	$(WITH_EXTRAS) $(PYTEST) -m "slow and not unsteady" --share $(or $(SHARE),counter/24)
-
-next-share:
-	@count=$$(< .ci/share) && echo $$((count + 1)) > .ci/share
-
-test-all: $(VENV)/torch-2.14.1 $(VENV)/jupyter compilers
-	$(WITH_EXTRAS) $(PYTEST) $(if $(SHARE),--share $(SHARE))
+# Only slow tests need these.
+extras: $(VENV)/$(TORCH) $(VENV)/jupyter $(VENV)/ray compilers
 
 # PyTorch stays off the environment's path, so `make test` shows that nothing else needs
-# it. timm needs torchvision, whose wheel takes a CUDA build of 5 GB, so a share omits it.
-# Of TRL, the tests read only the chat templates.
+# it. timm needs torchvision, which fails beside a build without CUDA, so a merge omits it.
+# Of TRL, the tests read only the chat templates. pip installs these even where uv is,
+# since its configuration may name a build of PyTorch without CUDA.
 $(VENV)/torch-2.14.1: TIMM := timm
 $(VENV)/torch-%: .ci/torch.lock $(STAMP)
 	@echo "installing PyTorch and transformers into $@"
 	@rm -rf $@ $@.partial
-	@$(PIP) install --quiet --no-compile -c requirements.lock -c .ci/torch.lock \
+	@$(PIP_INSTALL) -c requirements.lock -c .ci/torch.lock \
 	  --target $@.partial torch==$* transformers peft bitsandbytes $(TIMM)
-	@$(PIP) install --quiet --no-compile -c .ci/torch.lock --target $@.partial --no-deps trl
+	@$(PIP_INSTALL) -c .ci/torch.lock --target $@.partial --no-deps trl
 	@mv $@.partial $@
 
-# Jupyter stays off that path too, since Flax would import IPython in every process.
-$(VENV)/jupyter: .ci/jupyter.lock $(STAMP)
-	@echo "installing a Jupyter kernel into $@"
+# These stay off that path too. Flax would import IPython in every process, only slow tests
+# need Ray, and only `make docs` needs the generator of the site.
+$(VENV)/jupyter $(VENV)/ray $(VENV)/docs: $(VENV)/%: .ci/%.lock $(STAMP)
+	@echo "installing $< into $@"
 	@rm -rf $@ $@.partial
-	@$(PIP) install --quiet --no-compile --no-deps -r .ci/jupyter.lock --target $@.partial
+	@$(INSTALL) --no-deps -r $< --target $@.partial
 	@mv $@.partial $@
 
 # XLA's compilers for GPUs and TPUs, 1.3 GB. They stay off the environment's path, and
@@ -101,25 +146,18 @@ check: $(STAMP)
 	$(BIN)/ruff check
 	$(BIN)/mypy
 
-docs: $(VENV)/docs-tools
+docs: $(VENV)/docs
 	PYTHONPATH="$(CURDIR)/$<" $(BIN)/python -m docs.generate.site build/docs
 	PYTHONPATH="$(CURDIR)/$<" $(BIN)/python -m zensical build --clean --strict \
 	  -f build/docs/mkdocs.yml
 	@echo "to read it with search: $(PYTHON) -m http.server -b 127.0.0.1 -d build/docs/site"
-
-# The site's generator stays off the environment's path, and only `make docs` installs it.
-$(VENV)/docs-tools: .ci/docs.lock $(STAMP)
-	@echo "installing the generator of the site into $@"
-	@rm -rf $@ $@.partial
-	@$(PIP) install --quiet --no-compile --no-deps -r .ci/docs.lock --target $@.partial
-	@mv $@.partial $@
 
 bench: $(STAMP)
 	$(BIN)/python -m benchmarks
 
 # Needs root and several quiet hours: see docs/explanation/measurements.md.
 frontier: $(STAMP)
-	$(PIP) install --quiet --no-build-isolation -e '.[frontier]'
+	$(PIP_INSTALL) --no-build-isolation -e '.[frontier]'
 	$(BIN)/python -m benchmarks.thin_links.frontier tune
 	$(BIN)/python -m benchmarks.thin_links.frontier plan
 	$(BIN)/python -m benchmarks.thin_links.frontier paces
@@ -133,7 +171,6 @@ format: $(STAMP)
 	$(BIN)/ruff check --fix
 
 # The environment is made anew when the interpreter, the lock or pyproject.toml changes.
-# Most installed modules are never imported, so bytecode is left to their first import.
 $(STAMP): requirements.lock pyproject.toml
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
 	  echo "Diamond needs Python 3.11 or newer: $(PYTHON) is $(or $(VERSION),not there)." >&2; \
@@ -141,8 +178,10 @@ $(STAMP): requirements.lock pyproject.toml
 	  exit 2; }
 	@echo "installing into $(VENV) for Python $(VERSION)"
 	@$(PYTHON) -m venv --clear $(VENV)
-	@$(PIP) install --quiet --no-compile -r requirements.lock
-	@$(PIP) install --quiet --no-deps --no-build-isolation -e .
+	@$(INSTALL) -r requirements.lock $(if $(UV),|| { \
+	  echo "uv ignores the configuration of pip. To use pip: make $(MAKECMDGOALS) UV=" >&2; \
+	  exit 2; })
+	@$(INSTALL) --no-deps --no-build-isolation -e .
 	@touch $@
 
 # Runs are results, so they stay.

@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import settings
 
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.registry import FAMILIES
@@ -25,16 +24,17 @@ from tests.helpers.changes import changed_modules, is_about
 from tests.helpers.deadline import skip_after
 from tests.releases import archives
 
+# A plugin comes after those that it imports, whose assertions pytest rewrites.
 pytest_plugins = [
+    "tests.helpers.tiers",
+    "tests.helpers.concerned",
     "tests.helpers.covers",
+    "tests.helpers.sample",
+    "tests.helpers.choose_sample",
     "tests.helpers.shares",
     "tests.helpers.skips",
-    "tests.helpers.tiers",
+    "tests.helpers.sweeps",
 ]
-
-# Nothing is timed in a test; a failure prints what it takes to see it again.
-settings.register_profile("diamond", deadline=None, print_blob=True)
-settings.load_profile("diamond")
 
 # Before anything imports jax.
 os.environ.setdefault("JAX_PLATFORMS", "cpu")
@@ -152,7 +152,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
         "unsteady: a slow test that needs a quiet machine or the internet, "
-        "which CI leaves to `make test-all`",
+        "which only `make test-all` runs",
     )
 
 
@@ -199,6 +199,8 @@ def pytest_collection_modifyitems(
         # Whole runs, which take longest, stand beside this file: were they last, one
         # worker would wait for the other.
         items.sort(key=lambda item: item.path.parent != Path(__file__).parent)
+        # The simulator's stories take minutes in a single case.
+        items.sort(key=lambda item: item.path.parent.name != "simulation")
         # One slow case of this test resumes thousands of runs, and outlasts them all.
         items.sort(key=lambda item: "::test_json_of_other_types[" not in item.nodeid)
 

@@ -225,6 +225,7 @@ def test_launched_stages_branch_from_a_bucket_into_another(lab):
     assert read_state(lab.download()) == read_state(lab.folder / "plain")
 
 
+@pytest.mark.long
 def test_30_kills_at_random_moments_lose_no_checkpoint(lab):
     rng, saved, num_advances = random.Random(0), 0, 0
     for _ in range(30):
@@ -251,6 +252,7 @@ def test_30_kills_at_random_moments_lose_no_checkpoint(lab):
     assert len(list((copy / "checkpoints").glob("*/MANIFEST.json"))) == 2
 
 
+@pytest.mark.long
 def test_training_goes_on_while_the_store_is_away(lab):
     evaluate = "--set=train.evaluate=200"
     processes = lab.start_pair((1, 2), "--out", lab.url, *ENDLESS, evaluate)
@@ -387,6 +389,7 @@ def test_a_flipped_byte_falls_back_to_the_previous_checkpoint(lab):
     assert data in [x.read_bytes() for x in kept.rglob(shard.name) if x.is_file()]
 
 
+@pytest.mark.long
 def test_of_two_runs_started_at_once_exactly_one_trains(lab):
     script = """if True:
         import pathlib, sys, time, diamond
@@ -472,6 +475,7 @@ def test_keys_and_endpoint_may_come_from_a_profile(lab):
     assert "stopped" in lab.call("status", lab.url, **variables)
 
 
+@pytest.mark.long
 def test_1100_files_of_data_and_frozen_weights_come_from_a_bucket(lab):
     root, url = lab.folder / "root", f"{lab.url}-data"
     (root / "my text").mkdir(parents=True)
@@ -497,6 +501,7 @@ def test_1100_files_of_data_and_frozen_weights_come_from_a_bucket(lab):
     assert read_state(copy) == read_state(lab.folder / "plain")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("engine", ["mesh", "actors", "stages"])
 def test_launched_hosts_outwait_an_outage_of_their_tokens(lab, engine):
     (root := lab.folder / "root").mkdir()

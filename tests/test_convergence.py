@@ -17,6 +17,14 @@ def _baseline(optimizer: str) -> float:
     return accuracy(case)
 
 
+def test_eight_bits_keep_up_from_the_start(monkeypatch) -> None:
+    monkeypatch.setattr("benchmarks.convergence.digits.STEPS", 60)
+    plain, coded = map(accuracy, (Case(), Case(compression="int8")))
+    assert plain > 80
+    assert coded >= plain - MOST_LOST
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("case", CASES, ids=str)
 def test_it_loses_a_point_at_most(case: Case) -> None:
     known = {each.optimizer for each in BASELINES}

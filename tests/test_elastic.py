@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -21,15 +22,15 @@ from tests.helpers.launching import (
     wait_for_step,
 )
 
-# So many checkpoints that a host by itself does not get to the end in a second.
-STEPS, CHECKPOINT = 1000, 10
+CHECKPOINT = 10
+# The run has no end, so a host by itself cannot finish before the other one is back.
 HEAD = f"""\
 scheme tiny
 model mlp {{ width = 8; layers = 1 }}
 data digits {{ batch = 16 }}
 train {{
   optimizer  = adamw(lr = 1e-3)
-  steps      = {STEPS}
+  steps      = 10_000_000
   checkpoint = {CHECKPOINT}
 }}
 mesh {{ host = 2; chip = 2 }}
@@ -43,14 +44,23 @@ SCHEMES = {
 ELASTIC = ("--hosts", "1:2", "--rejoin", "1")
 
 
-def ended(process):
+def ended(process, code=0):
     try:
         _, errors = process.communicate(timeout=900)
     except subprocess.TimeoutExpired:
         process.kill()  # and its ranks go with it
         raise
-    assert process.returncode == 0, errors
+    assert process.returncode == code, errors
     return errors
+
+
+def wait_for_events(process, out, count):
+    path, deadline = out / "events.jsonl", time.monotonic() + 300
+    while not path.exists() or path.read_text().count("\n") < count:
+        assert process.poll() is None, process.stderr.read()
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+    return [json.loads(line) for line in path.read_text().splitlines()]
 
 
 def on_one_host(scheme, out, steps):
@@ -60,9 +70,9 @@ def on_one_host(scheme, out, steps):
     subprocess.run(command, env=environment(), check=True, timeout=900)
 
 
-def state_of(scheme, out):
+def state_of(scheme, out, step):
     program = open_session(load_scheme(scheme)[0], scheme.parent).program
-    return CheckpointStore(out / "checkpoints").restore(STEPS, program.abstract_state)
+    return CheckpointStore(out / "checkpoints").restore(step, program.abstract_state)
 
 
 @pytest.mark.slow
@@ -73,8 +83,12 @@ def test_a_run_goes_on_with_fewer_hosts_and_takes_them_back(tmp_path, name):
     process = launch(scheme, out, *ELASTIC)
     wait_for_step(process, out, CHECKPOINT)
     os.kill(children_of(process)[1], signal.SIGKILL)
-    errors = ended(process)
-    events = [json.loads(each) for each in (out / "events.jsonl").open()]
+    try:
+        events = wait_for_events(process, out, count=2)
+        wait_for_step(process, out, events[1]["step"] + CHECKPOINT)
+    finally:
+        process.terminate()
+    errors = ended(process, 128 + signal.SIGTERM)
     assert [each["hosts"] for each in events] == [[0], [0, 1]]
     assert "restarting 1 of 2 hosts (host = 1) in 1 s" in errors
     assert "continuing with 2 of 2 hosts (host = 2)" in errors
@@ -82,8 +96,9 @@ def test_a_run_goes_on_with_fewer_hosts_and_takes_them_back(tmp_path, name):
     lost, back = map(
         int, re.findall(r"resuming from the checkpoint of step (\d+)", errors)
     )
-    assert lost < back == events[1]["step"] < STEPS
+    last = CheckpointStore(out / "checkpoints").latest_step()
+    assert lost < back == events[1]["step"] < last
     ended(launch(scheme, calm, "--set", f"train.steps={lost}"))
     on_one_host(scheme, calm, back)
-    ended(launch(scheme, calm, *ELASTIC))
-    assert same_bits(state_of(scheme, out), state_of(scheme, calm))
+    ended(launch(scheme, calm, *ELASTIC, "--set", f"train.steps={last}"))
+    assert same_bits(state_of(scheme, out, last), state_of(scheme, calm, last))

@@ -295,6 +295,7 @@ def _film_discs(frames: int) -> np.ndarray:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "metric", "reached"),
     [

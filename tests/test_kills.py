@@ -73,16 +73,38 @@ def kill_one(process, out, draw, start):
     return lived
 
 
-def state_of(scheme, out):
+def state_of(scheme, out, step=STEPS):
     program = open_session(load_scheme(scheme)[0], scheme.parent).program
-    return CheckpointStore(out / "checkpoints").restore(STEPS, program.abstract_state)
+    return CheckpointStore(out / "checkpoints").restore(step, program.abstract_state)
+
+
+@pytest.mark.slow
+def test_a_rank_is_killed_and_the_state_is_that_of_a_calm_run(tmp_path):
+    scheme, out = scheme_in(tmp_path, SCHEME), tmp_path / "killed"
+    store = CheckpointStore(out / "checkpoints")
+    # The run has no end, so it cannot finish before the kill, however late that comes.
+    process = launch(scheme, out, "--restarts=1", "--set=train.steps=10_000_000")
+    try:
+        wait_for(store.all_steps, process)
+        kill_one(process, out, random.Random(0), start=0)
+        killed_at = store.all_steps()[-1]
+        wait_for(lambda: min(store.all_steps(), default=0) > killed_at + 40, process)
+    finally:
+        process.terminate()
+        _, errors = process.communicate(timeout=900)
+    assert "resuming from the checkpoint" in errors
+    step = store.all_steps()[-1]
+    calm = launch(scheme, tmp_path / "calm", f"--set=train.steps={step}")
+    _, errors = calm.communicate(timeout=900)
+    assert calm.returncode == 0, errors
+    states = (state_of(scheme, run, step) for run in (out, tmp_path / "calm"))
+    assert same_bits(*states)
 
 
 @pytest.mark.slow
 @pytest.mark.unsteady  # it bounds how long ranks live on, by the clock
-def test_ranks_are_killed_at_random_and_the_state_is_that_of_a_calm_run(tmp_path):
-    seed = int(os.environ.get("SEED") or time.time_ns() % 2**32)
-    print(f"SEED={seed}")
+@pytest.mark.sweep(count=1)
+def test_ranks_are_killed_at_random_and_the_state_is_that_of_a_calm_run(tmp_path, seed):
     draw = random.Random(seed)
     scheme, out = scheme_in(tmp_path, SCHEME), tmp_path / "killed"
     options = ("--restarts", str(KILLS), "--heartbeat", str(HEARTBEAT))

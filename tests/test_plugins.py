@@ -1,18 +1,14 @@
-"""The suite's own plugins: unexpected skips, shares, tiers, and covers of products."""
+"""The suite's own plugins: unexpected skips, shares, tiers, covers and sweeps."""
 
-import os
 import re
-import subprocess
-import sys
-from collections import Counter
-from pathlib import Path
+import shlex
 
 import pytest
 
-from tests.helpers.shares import COUNTER, Share, deal_tests, parse_share
+from tests.helpers.plugins import run_pytest
+from tests.helpers.shares import parse_share
 from tests.helpers.tiers import DURATIONS
 
-ROOT = Path(__file__).parent.parent
 SKIPS = """
 import pytest
 
@@ -66,6 +62,23 @@ import pytest
 def test_numbered(number):
     pass
 """
+SWEEPS = """
+import pytest
+from hypothesis import given, strategies
+
+@pytest.mark.sweep(count=4, fixed=(7, 9))
+@pytest.mark.parametrize("name", ["a b"])
+def test_drawn(name, seed):
+    assert seed != 12
+
+@pytest.mark.sweep(count=3)
+def test_product(deal):
+    print("dealt", *deal("abcdefgh"))
+
+@given(strategies.integers())
+def test_by_hypothesis(number):
+    print("example", number)
+"""
 PRODUCTS = """
 import pytest
 
@@ -89,21 +102,6 @@ def test_values(first, second, third):
 def test_named(name):
     pass
 """
-
-
-def run_pytest(folder: Path, plugin: str, *options: str) -> tuple[int, str]:
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", f"tests.helpers.{plugin}", *options],
-        cwd=folder,
-        env={
-            **os.environ,
-            "PYTHONPATH": str(ROOT),
-            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-        },
-        capture_output=True,
-        text=True,
-    )
-    return done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
@@ -136,39 +134,10 @@ def test_shares_hold_each_selected_test_once(tmp_path):
     assert sorted(shares) == ["147", "258", "369"]
 
 
-def test_a_test_keeps_its_share_when_others_come_and_go():
-    tests = [f"test_{file}.py::test_{name}" for file in "abcde" for name in range(200)]
-    tests += [f"test_e.py::test_product[{case}]" for case in range(48)]
-    before = dict(zip(tests, deal_tests(tests, 24), strict=True))
-    changed = ["test_a.py::test_new[0]", "test_a.py::test_new[1]", *tests[5:]]
-    assert deal_tests(changed, 24)[2:] == [before[test] for test in tests[5:]]
-    sizes = Counter(before.values())
-    assert sorted(sizes) == list(range(1, 25))
-    assert max(sizes.values()) < 1.5 * len(tests) / 24
-    assert set(Counter(before[test] for test in tests[-48:]).values()) == {2}
-
-
-def test_the_counter_meets_every_share_in_turn(tmp_path):
-    (tmp_path / COUNTER).parent.mkdir()
-    for count, number in ((1, 1), (2, 2), (24, 24), (25, 1), (50, 2)):
-        (tmp_path / COUNTER).write_text(f"{count}\n")
-        assert parse_share("counter/24", tmp_path) == Share(number, 24)
-    assert parse_share("counter/24", ROOT).num_shares == 24
-
-
-def test_a_counter_without_a_number_is_refused(tmp_path):
-    (tmp_path / COUNTER).parent.mkdir()
-    with pytest.raises(pytest.UsageError, match="whole number"):
-        parse_share("counter/24", tmp_path)
-    (tmp_path / COUNTER).write_text("<<<<<<< HEAD\n7\n")
-    with pytest.raises(pytest.UsageError, match="whole number"):
-        parse_share("counter/24", tmp_path)
-
-
-@pytest.mark.parametrize("text", ["0/4", "5/4", "1/0", "3", "counter", "-1/4", "a/b"])
+@pytest.mark.parametrize("text", ["0/4", "5/4", "1/0", "3", "half", "-1/4", "a/b"])
 def test_a_share_that_does_not_exist_is_refused(text):
     with pytest.raises(pytest.UsageError, match="K/N"):
-        parse_share(text, ROOT)
+        parse_share(text)
 
 
 def test_covers_keep_every_pair_or_value_and_mark_the_rest_slow(tmp_path):
@@ -199,3 +168,34 @@ def test_costly_cases_and_all_users_of_a_costly_fixture_wait_for_a_merge(tmp_pat
     assert costly == ["not_run", "first_user", "second_user", "slow", "whole"]
     _, output = run_pytest(tmp_path, "tiers", "--collect-only", "-q", "-m", "merge")
     assert re.findall(r"::test_(\w+)", output) == ["first_user", "second_user"]
+
+
+@pytest.fixture
+def sweep(tmp_path):
+    (tmp_path / "test_some.py").write_text(SWEEPS)
+    return lambda *options: run_pytest(tmp_path, "sweeps", "-sv", *options)
+
+
+def test_a_sweep_has_fixed_seeds_unless_it_is_given_others(sweep):
+    def find(*options):
+        status, output = sweep(*options)
+        assert status == 0, output
+        patterns = (r"test_drawn\[a b-(\d+)", r"dealt (.*)", r"example (.*)")
+        return [re.findall(pattern, output) for pattern in patterns]
+
+    fixed, again, many = find(), find(), find("--seed=20")
+    assert fixed == again
+    assert fixed[0] == ["7", "9"]
+    assert many[0] == ["20", "21", "22", "23"]
+    assert len(many[1]) == 3
+    assert sorted(" ".join(many[1]).split()) == list("abcdefgh")
+    assert many[2] != fixed[2]
+
+
+def test_a_failing_draw_prints_the_command_that_repeats_it(sweep):
+    _, output = sweep("--seed=10", "--count=5", "-k", "drawn")
+    assert "1 failed, 4 passed" in output
+    [command] = re.findall(r"to repeat this draw -+\n(.*)", output)
+    _, output = sweep(*shlex.split(command)[3:])
+    assert re.search(r"= 1 failed in", output)
+    assert "assert 12 != 12" in output

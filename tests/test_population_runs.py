@@ -192,7 +192,6 @@ def test_a_rollback_judges_anew(tmp_path, monkeypatch, examples) -> None:
     assert seen[-1] == (7, 359) and seen.count((6, 359)) == 2
 
 
-@pytest.mark.slow
 def test_a_member_with_an_infinite_moment_is_not_the_best() -> None:
     scheme = _scheme("train.optimizer=adam(lr = 0.01)")
     session = open_session(scheme, Path())
@@ -221,7 +220,6 @@ def test_a_metric_from_python_ranks_the_members(engine, tmp_path) -> None:
     assert result.member == np.argmax(scores[-4:])
 
 
-@pytest.mark.slow
 def test_the_run_stops_when_all_have_diverged(tmp_path) -> None:
     scheme = _scheme(text=TEXT.replace("1e-3 .. 1.0", "1e30 .. 1e38"))
     with pytest.raises(RunError, match="finite"):

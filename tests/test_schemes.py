@@ -25,9 +25,13 @@ from tests.dsl.own_terms import own_terms as own_terms
 from tests.helpers.drawn_terms import TERM_DRAWS, draw_term_with
 from tests.helpers.drawn_terms import plugins as plugins
 from tests.helpers.schemes import (
-    DRAWS,
     FEATURES,
-    HOSTED_DRAWS,
+    GENERAL_FEATURES,
+    GENERAL_SEEDS,
+    HOSTED_FEATURES,
+    RARE_DRAWS,
+    TRANSFORMER_FEATURES,
+    TRANSFORMER_SEEDS,
     catalogue,
     draw_with,
     list_features,
@@ -91,8 +95,14 @@ def list_uneven_counts(scheme):
 
 @pytest.mark.slow
 def test_the_compared_draws_have_each_feature_and_pairs_of_them():
-    drawn = [draw_with(name, seed) for name, seed in DRAWS]
-    drawn += [draw_with(name, seed, is_hosted=True) for name, seed in HOSTED_DRAWS]
+    draws = (
+        *itertools.product(GENERAL_FEATURES, range(GENERAL_SEEDS)),
+        *itertools.product(TRANSFORMER_FEATURES, range(TRANSFORMER_SEEDS)),
+        *RARE_DRAWS,
+    )
+    hosted = itertools.product(HOSTED_FEATURES, range(TRANSFORMER_SEEDS))
+    drawn = [draw_with(name, seed) for name, seed in draws]
+    drawn += [draw_with(name, seed, is_hosted=True) for name, seed in hosted]
     assert [errors(scheme) for scheme in drawn] == [[]] * len(drawn)
     assert len(set(drawn)) > 0.9 * len(drawn)
     meeting = ("rotated", "bottleneck", "sources", "remat = products", "experts")

@@ -52,7 +52,6 @@ def test_compile_refuses_sums_without_adding_a_word():
     assert find_term("sums", "model") is None
 
 
-@pytest.mark.slow
 def test_own_sums_are_searched(tmp_path):
     (tmp_path / "a.csv").write_text(
         "x,y\n" + "".join(f"{i},{i}.5\n" for i in range(50))

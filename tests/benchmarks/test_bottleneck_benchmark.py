@@ -3,8 +3,6 @@
 import math
 from collections import Counter
 
-import pytest
-
 from benchmarks.thin_links import bottleneck
 from benchmarks.thin_links.bottleneck import Trial
 from diamond.runtime.comparison.curves import NO_TARGET
@@ -34,14 +32,12 @@ def test_the_table_comes_from_equal_tuning_and_fresh_seeds(tmp_path, monkeypatch
     assert make_rows(None) == rows
 
 
-@pytest.mark.slow
 def test_bytes_are_those_of_bf16_in_both_directions():
     plain = Trial("plain", 128, "adamw", "none", 1e-3)
     assert bottleneck.count_bytes(plain)[0] == 2 * 2 * 128
     assert bottleneck.count_bytes(plain._replace(model="bottleneck"))[0] == 2 * 2 * 16
 
 
-@pytest.mark.slow
 def test_a_trial_trains():
     trial = Trial("alone", 128, "adamw", "none", 1e-2)
     [(step, loss)] = bottleneck.train(trial, NO_TARGET, 20)

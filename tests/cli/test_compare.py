@@ -73,7 +73,6 @@ def test_an_engine_that_cannot_be_priced_is_refused(call, scheme):
         assert code == 1 and "`--engine actors` cannot run this scheme" in err
 
 
-@pytest.mark.slow
 def test_a_picture_of_the_costs(call, scheme, tmp_path):
     picture = tmp_path / "costs.svg"
     tries = ("--try", "replicas.site.compression=none,int4", "--plot", picture)

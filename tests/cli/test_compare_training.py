@@ -66,7 +66,6 @@ def test_schemes_are_trained_once_and_priced_for_any_link(call, file):
     assert "hardware: the share of a step that is spent computing" in out
 
 
-@pytest.mark.slow
 def test_a_target_without_a_value_is_where_the_first_scheme_is_halfway(call, file):
     arguments = "compare", file, "--set", LOCAL, "--plain", "--to", "accuracy", *LINK
     code, out, err = call(*arguments, "--seeds", 2, "--format", "json")
@@ -110,7 +109,6 @@ def test_the_report_fits_100_columns(call, file, curve):
         assert max(map(len, out.splitlines())) <= 100
 
 
-@pytest.mark.slow
 def test_an_edited_file_or_plugin_is_trained_anew(call, file, curve, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     Path("own_plugin.py").write_text("import own_part")
@@ -204,14 +202,12 @@ def test_without_a_target_a_device_gives_the_time_of_a_step(call, file):
     assert "a step, estimated" in call("compare", file)[1]
 
 
-@pytest.mark.slow
 def test_a_chart_of_the_times_can_be_drawn_again(call, file, curve):
     for target in ("loss=1", "loss=0.5"):
         assert call("compare", file, "--to", target, "--plot", "times.svg")[0] == 0
     assert "not reached" in Path("times.svg").read_text()
 
 
-@pytest.mark.slow
 def test_the_chart_shows_what_the_verdict_rests_on(call, file, figures, monkeypatch):
     # Seeds differ by more than the schemes do, so the intervals of the times overlap.
     counts = iter([10, 20, 40] * 2)

@@ -202,7 +202,6 @@ def test_a_tokenizer_is_listed_counted_and_delivered(tmp_path, monkeypatch, has_
     assert sent["bytes"] > 2**21
 
 
-@pytest.mark.slow
 def test_mistakes_do_not_spend_an_invitation(tmp_path, monkeypatch):
     study = Consortium(tmp_path, write_scheme(LOCAL), monkeypatch)
     send = MeteredLink.send
@@ -238,7 +237,6 @@ def test_mistakes_do_not_spend_an_invitation(tmp_path, monkeypatch):
     converse(study, second)
 
 
-@pytest.mark.slow
 def test_status_tells_who_is_missing(tmp_path, monkeypatch, call):
     study, states = Consortium(tmp_path, write_scheme(LOCAL), monkeypatch), []
 
@@ -360,7 +358,6 @@ def test_a_coordinator_finds_its_tokenizer_also_beside_the_weights(tmp_path):
         assert read_tokenizer(scheme, tmp_path) == f"{name}\r\n"
 
 
-@pytest.mark.slow
 def test_a_site_stops_if_the_coordinator_loses_its_tokenizer(tmp_path, monkeypatch):
     study = make_text_study(tmp_path, monkeypatch)
     (tmp_path / "t.json").write_text((tmp_path / "site0/t.json").read_text())

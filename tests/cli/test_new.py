@@ -162,7 +162,6 @@ def test_the_printed_commands_serve_the_private_template(call):
         assert words in page
 
 
-@pytest.mark.slow
 def test_two_sites_learn_from_their_own_files(call):
     call("new", "p", "--template", "two-sites")
     code, out, _ = call(

@@ -102,7 +102,6 @@ def test_an_unknown_metric_lists_the_known_ones(call, kept, tmp_path):
     assert f"their metrics are `loss`, `aux`, `score` and `{SCORE}`" in err
 
 
-@pytest.mark.slow
 def test_the_marked_step_is_the_one_that_is_exported(tmp_path):
     keep = diamond.Best(metric="loss", better="higher")
     train = diamond.Train(steps=3, evaluate=1, keep=keep)

@@ -142,7 +142,6 @@ def test_names_stay_at_the_site(call, policy, tmp_path):
         assert not (tmp_path / "run").exists()
 
 
-@pytest.mark.slow
 def test_a_policy_keeps_the_gradient_norm_at_the_site(call, scheme, policy, tmp_path):
     limited = ("--policy", policy("policy { every = 3 }"))
     for name, options in (("free", ()), ("limited", limited)):

@@ -19,7 +19,6 @@ LONG = ("--set", "train.steps=1000000")
 TOLD = [sys.executable, "-X", "importtime", "-m", "diamond.runtime.cli"]
 PLAIN = [sys.executable, "-m", "diamond.runtime.cli"]
 MODULES = 1750  # that a run imports
-SEED = int(os.environ.get("SEED", "0"))  # another one draws other moments
 
 
 def start(*arguments, command=TOLD):
@@ -60,13 +59,13 @@ def test_ctrl_c_while_modules_are_imported_ends_a_run_at_once(
 
 
 @pytest.mark.slow
-def test_signals_at_a_hundred_moments_of_a_start(scheme, tmp_path):
-    draw = random.Random(SEED)
-    for _ in range(100):
-        number = draw.choice([signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
-        process = start("run", scheme, "--out", tmp_path / "run", *LONG)
-        code = interrupt_after(process, draw.randrange(MODULES), number)
-        assert code in (-number, 128 + number)
+@pytest.mark.sweep(count=100)
+def test_a_signal_at_any_moment_of_a_start(scheme, tmp_path, seed):
+    draw = random.Random(seed)
+    number = draw.choice([signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+    process = start("run", scheme, "--out", tmp_path / "run", *LONG)
+    code = interrupt_after(process, draw.randrange(MODULES), number)
+    assert code in (-number, 128 + number)
 
 
 def last_saved(out):
@@ -83,10 +82,11 @@ def wait_for(found, process):
 
 
 @pytest.mark.slow
-def test_signals_at_moments_of_steps_evaluations_and_saves(scheme, tmp_path):
-    draw, out, saved = random.Random(SEED), tmp_path / "run", 0
+@pytest.mark.sweep(count=10)
+def test_signals_at_moments_of_steps_evaluations_and_saves(scheme, tmp_path, seed):
+    draw, out, saved = random.Random(seed), tmp_path / "run", 0
     often = ("--set", "train.evaluate=3", "--set", "train.checkpoint=2")
-    for _ in range(20):
+    for _ in range(2):  # The second start resumes.
         number = draw.choice([signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
         process = start("run", scheme, "--out", out, *LONG, *often, command=PLAIN)
         wait_for(lambda before=saved: last_saved(out) > before, process)

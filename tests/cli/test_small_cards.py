@@ -20,6 +20,12 @@ def compile_cards(*arguments):
     return cards
 
 
+def test_two_layers_need_what_is_estimated():
+    [card] = compile_cards("8B", "--layers", "2")
+    assert 0 < max(card["compiled"].values()) <= 10
+
+
+@pytest.mark.long
 def test_stages_need_what_is_estimated_and_widen_in_little_time():
     arguments = "--layers", "4", "--stages", "2", "--device", "rtx3090", "--widening"
     # With a single sequence in a microbatch, XLA copies each bf16 kernel to join it to
@@ -35,6 +41,7 @@ def test_stages_need_what_is_estimated_and_widen_in_little_time():
     assert 0 < first["widening"] <= 0.05 and 0 < last["widening"] <= 0.05
 
 
+@pytest.mark.long
 def test_eight_billion_parameters_take_at_most_ten_gib_of_one_card():
     [card] = compile_cards("8B")
     assert max(card["compiled"].values()) <= 10

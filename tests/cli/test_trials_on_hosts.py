@@ -88,6 +88,7 @@ def test_trials_pause_and_end_as_in_one_process(alone):
     assert_same_trials(on_hosts("sweep", "--plugin=short.py"), expected)
 
 
+@pytest.mark.long
 def test_a_sweep_goes_on_after_ctrl_c_and_a_lost_process(alone):
     def wait_for_trial(process, number):
         pattern = f"runs/sweeps/*/trial-{number}/metrics.jsonl"

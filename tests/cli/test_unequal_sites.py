@@ -172,7 +172,6 @@ def test_each_stage_has_its_own_link_speed_and_verdict():
     assert [row["fits"] for row in here.list_rows()] == [False, False]
 
 
-@pytest.mark.slow
 def test_the_slowest_team_sets_the_pace():
     def time(hardware):
         return report(hardware, TEAMS).time.step.seconds
@@ -182,7 +181,6 @@ def test_the_slowest_team_sets_the_pace():
     assert time(link + "[9 kB/s, 9 kB/s, 1 kB/s]") == time(link + "1 kB/s")
 
 
-@pytest.mark.slow
 def test_a_plan_compares_each_stage_with_its_own_device():
     def fits(*sizes):
         devices = ", ".join(gpu(f"{round(1.3 * size)} B") for size in sizes)

@@ -32,41 +32,37 @@ from tests.helpers.schemes import (
 )
 
 DRAWN = 5
-PARTS = [
-    pytest.param(part, marks=[pytest.mark.slow] if part else []) for part in range(40)
-]
 LARGEST_SHARE = 1e-5
 MOST_BEYOND = 16
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_catalogue_in_fp64() -> None:
     _check_fp64(catalogue("fp64"))
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_catalogue_in_fp32() -> None:
     _check_fp32(catalogue())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("part", PARTS)
-def test_drawn_schemes_in_fp64(part: int) -> None:
-    _check_fp64(_drawn(part, "fp64"))
+@pytest.mark.sweep(count=40)
+def test_drawn_schemes_in_fp64(seed: int) -> None:
+    _check_fp64(_drawn(seed, "fp64"))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("part", PARTS)
-def test_drawn_schemes_in_fp32(part: int) -> None:
-    _check_fp32(_drawn(part, "fp32"))
+@pytest.mark.sweep(count=40)
+def test_drawn_schemes_in_fp32(seed: int) -> None:
+    _check_fp32(_drawn(seed, "fp32"))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("plugins")
-@pytest.mark.parametrize("part", range(3))
-def test_drawn_schemes_with_plugins_and_outer_optimizers(part: int) -> None:
-    rng = random.Random(part)
-    for scheme in _drawn(part, "fp64"):
+@pytest.mark.sweep(count=3)
+def test_drawn_schemes_with_plugins_and_outer_optimizers(seed: int) -> None:
+    rng = random.Random(seed)
+    for scheme in _drawn(seed, "fp64"):
         kinds = rng.sample(("codec", "rule", "outer", "moments"), k=3)
         changed = add_terms(rng, scheme, kinds)
         assert changed != scheme
@@ -102,11 +98,11 @@ def _pair(scheme: Scheme) -> Pair:
     return pair
 
 
-def _drawn(part: int, precision: str) -> list[Scheme]:
-    """Draws the same schemes for the same part, each of them once."""
+def _drawn(seed: int, precision: str) -> list[Scheme]:
+    """Draws the same schemes for the same seed, each of them once."""
     found: dict[Scheme, None] = {}
 
-    @hypothesis.seed(part)
+    @hypothesis.seed(seed)
     @settings(
         max_examples=2 * DRAWN,
         database=None,

@@ -25,8 +25,12 @@ from tests.helpers.drawn_terms import HOSTED_TERM_DRAWS, TERM_DRAWS, draw_term_w
 from tests.helpers.drawn_terms import plugins as plugins
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.schemes import (
-    DRAWS,
-    HOSTED_DRAWS,
+    GENERAL_FEATURES,
+    GENERAL_SEEDS,
+    HOSTED_FEATURES,
+    RARE_DRAWS,
+    TRANSFORMER_FEATURES,
+    TRANSFORMER_SEEDS,
     choose_batch_size,
     draw_with,
     write_corpus,
@@ -82,17 +86,32 @@ def spread_numbers(scheme, state, truth):
     return state._replace(optimizer=mine), truth._replace(optimizer=tuple(optimizers))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("feature", "seed"), DRAWS)
-def test_it_is_certified_and_follows_the_reference(feature, seed, tmp_path):
+@pytest.mark.fast_cases("rows", "population")
+@pytest.mark.sweep(count=GENERAL_SEEDS)
+@pytest.mark.parametrize("feature", GENERAL_FEATURES)
+def test_a_general_feature_follows_the_reference(feature, seed, tmp_path):
+    assert_follows_reference(draw_with(feature, seed), tmp_path)
+
+
+@pytest.mark.fast_cases("rotated")
+@pytest.mark.sweep(count=TRANSFORMER_SEEDS)
+@pytest.mark.parametrize("feature", TRANSFORMER_FEATURES)
+def test_a_transformers_feature_follows_the_reference(feature, seed, tmp_path):
     assert_follows_reference(draw_with(feature, seed), tmp_path)
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("feature", "seed"), RARE_DRAWS)
+def test_a_rare_draw_follows_the_reference(feature, seed, tmp_path):
+    assert_follows_reference(draw_with(feature, seed), tmp_path)
+
+
 @pytest.mark.usefixtures("plugins")
+@pytest.mark.fast_cases("codec")
+@pytest.mark.sweep(count=1)
 @pytest.mark.parametrize(("kind", "feature"), TERM_DRAWS)
-def test_a_term_beside_a_feature_follows_the_reference(kind, feature, tmp_path):
-    assert_follows_reference(draw_term_with(kind, feature), tmp_path)
+def test_a_term_beside_a_feature_follows_the_reference(kind, feature, seed, tmp_path):
+    assert_follows_reference(draw_term_with(kind, feature, seed), tmp_path)
 
 
 def assert_follows_reference(scheme, tmp_path):
@@ -129,16 +148,19 @@ def assert_follows_reference(scheme, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fp64")
-@pytest.mark.parametrize(("feature", "seed"), HOSTED_DRAWS)
+@pytest.mark.sweep(count=TRANSFORMER_SEEDS)
+@pytest.mark.parametrize("feature", HOSTED_FEATURES)
 def test_hosted_stages_follow_the_mesh_and_the_reference(feature, seed, tmp_path):
     assert_hosts_follow_both(draw_with(feature, seed, is_hosted=True), tmp_path)
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("fp64", "plugins")
+@pytest.mark.sweep(count=1)
 @pytest.mark.parametrize(("kind", "feature"), HOSTED_TERM_DRAWS)
-def test_hosted_stages_with_a_term_follow_both(kind, feature, tmp_path):
-    assert_hosts_follow_both(draw_term_with(kind, feature, is_hosted=True), tmp_path)
+def test_hosted_stages_with_a_term_follow_both(kind, feature, seed, tmp_path):
+    scheme = draw_term_with(kind, feature, seed, is_hosted=True)
+    assert_hosts_follow_both(scheme, tmp_path)
 
 
 def assert_hosts_follow_both(scheme, tmp_path):

@@ -82,7 +82,6 @@ def test_so_does_the_older_code_generator(monkeypatch):
     assert "overwrite_in_one_loop" not in entry
 
 
-@pytest.mark.slow
 def test_so_does_a_jax_that_cannot_write_a_fusion(monkeypatch):
     lose_name(monkeypatch, "mhlo.FusionOp")
     with pytest.warns(RuntimeWarning, match="optimizers on CPUs are slower"):

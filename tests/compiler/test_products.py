@@ -5,9 +5,9 @@
   entries that rounded the other way, of which there may be 1 in 100,000.
 
 Every merge runs every setting and the usual pairs of terms over one axis, and some
-schemes on a task whose tensors are larger than a block, in fp64. `make test-all` runs
-every legal pair and, in both precisions, the whole product over one axis, every eighth
-pair of axes, and drawn schemes.
+schemes on a task whose tensors are larger than a block, in fp64. `make sweep` runs, in
+both precisions, the whole product over one axis, every eighth pair of axes, and drawn
+schemes.
 `onebit` codes nothing that is smaller than its block, so it is always held on those
 tensors.
 """
@@ -30,18 +30,11 @@ from tests.helpers.comparison import Count, follow, shadow
 from tests.helpers.conversion import Pair
 from tests.helpers.schemes import examples_of, task_of, tiny_batch, wide_task_of
 
-PARTS = 20
 PAIRWISE_PARTS = 4
-DRAWN = 500
 LARGEST_SHARE = 1e-5
 MOST_BEYOND = 16
 KNOWN = set(read_sections())
 TaskOf = Callable[[Scheme], Task]
-LARGE: dict[str, Callable[[str], Sequence[Scheme]]] = {
-    "one_axis": lambda precision: products.one_axis(precision=precision).accepted,
-    "two_axes": products.chosen_pairs,
-    "drawn": lambda precision: products.drawn(DRAWN, precision),
-}
 
 
 # Every merge holds them in fp64, where nothing hides behind rounding.
@@ -87,10 +80,17 @@ def test_one_choice_that_is_not_the_default(precision: str, part: int) -> None:
     _check(products.star(precision)[part::4], precision)
 
 
+@pytest.mark.sweep(count=500, fixed=range(3))
+def test_a_drawn_scheme(seed: int) -> None:
+    _check(products.drawn(1, "fp64", seed), "fp64")
+
+
+# The share of entries that round the other way is bounded over many schemes together.
 @pytest.mark.slow
-@each_precision
-def test_the_first_drawn_schemes(precision: str) -> None:
-    _check(products.drawn(6, precision), precision)
+@pytest.mark.long
+@pytest.mark.sweep(count=20)
+def test_drawn_schemes_in_fp32(seed: int) -> None:
+    _check(products.drawn(25, "fp32", seed), "fp32")
 
 
 @pytest.mark.parametrize(
@@ -101,18 +101,29 @@ def test_tensors_larger_than_a_block(precision: str, chosen: slice) -> None:
     _check(products.larger_than_a_block(precision)[chosen], precision, wide_task_of)
 
 
+@pytest.mark.sweep(count=500)
+def test_the_whole_product(deal) -> None:
+    _check(deal(products.list_one_axis("fp64")), "fp64")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.long
+@pytest.mark.sweep(count=20)
+def test_the_whole_product_in_fp32(deal) -> None:
+    _check(deal(products.list_one_axis("fp32")), "fp32")
+
+
+@pytest.mark.slow
+@pytest.mark.long
+@pytest.mark.sweep(count=20)
 @pytest.mark.parametrize("precision", ["fp32", "fp64"])
-@pytest.mark.parametrize("name", LARGE)
-def test_the_whole_product(name: str, precision: str, part: int) -> None:
-    _check(LARGE[name](precision)[part::PARTS], precision)
+def test_pairs_of_axes(precision: str, deal) -> None:
+    _check(deal(products.chosen_pairs(precision)), precision)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(PARTS))
-def test_robust_means_with_every_rule_and_codec(part: int) -> None:
-    _check(products.robust("fp64")[part::PARTS], "fp64")
+@pytest.mark.sweep(count=50)
+def test_robust_means_with_every_rule_and_codec(deal) -> None:
+    _check(deal(products.robust("fp64")), "fp64")
 
 
 def test_what_is_refused_has_a_reason_and_a_way_out() -> None:
@@ -123,6 +134,7 @@ def test_what_is_refused_has_a_reason_and_a_way_out() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("one_in", [7, pytest.param(1, marks=pytest.mark.slow)])
 def test_pairs_of_axes_are_sorted(one_in: int) -> None:
     sorted_out = products.two_axes(one_in=one_in)

@@ -1,12 +1,10 @@
 """Batch statistics and dropout under every exchange and every strategy, in fp64.
 
-`make test-all` compares with the reference engine:
+`make sweep` and `make test-all` compare with the reference engine:
 
 * every legal combination of rule, centralization and codec over one axis;
 * every strategy that such models support, inside or outside of exchanges in which one
   choice of the three is not the default.
-
-Every merge has only the single cases of `step/test_model_variables.py`.
 """
 
 import functools
@@ -51,7 +49,7 @@ from tests.helpers.training_layers import (
     squares,
 )
 
-PARTS, STEPS = 20, 10
+STEPS = 10
 LARGE = functools.partial(Net, hidden=300)  # `onebit` does not encode small tensors
 PERCEPTRON = Mlp(width=4, layers=1, norm="batchnorm", dropout=0.2)
 TRANSFORMER = Transformer(layers=1, width=8, heads=2, context=8, dropout=0.2)
@@ -91,15 +89,15 @@ def _in_fp64() -> Iterator[None]:
         yield
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(PARTS))
-def test_all_exchanges_over_one_axis(part: int) -> None:
-    for scheme in products.one_axis(precision="fp64").accepted[part::PARTS]:
+@pytest.mark.sweep(count=500)
+def test_all_exchanges_over_one_axis(deal) -> None:
+    for scheme in deal(products.list_one_axis("fp64")):
         model = LARGE if products.has_onebit(scheme) else Net
         compare_with_reference(_build_own(scheme, model), steps=STEPS)
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", CASES)
 def test_all_strategies_beside_exchanges(name: str) -> None:
     schemes = list(_combine(CASES[name]))

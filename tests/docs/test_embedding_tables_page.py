@@ -8,7 +8,6 @@ import pytest
 from tests.docs.test_beginnings import run_page
 
 
-@pytest.mark.slow
 def test_a_model_of_ones_own(tmp_path, monkeypatch) -> None:
     names = run_page("embedding_tables", tmp_path, monkeypatch, folder="reference")
     sums = names["state"].optimizer[0].sum_of_squares["users"]["embedding"]

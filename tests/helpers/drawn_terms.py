@@ -100,11 +100,13 @@ def register_plugins() -> None:
         return jnp.log(jnp.cosh(model(batch["x"]) - batch["y"])).mean()
 
 
-def draw_term_with(kind: str, feature: str, *, is_hosted: bool = False) -> Scheme:
+def draw_term_with(
+    kind: str, feature: str, seed: int = 0, *, is_hosted: bool = False
+) -> Scheme:
     """Draws a legal scheme with a feature and a kind of term, and perhaps others."""
     rng = random.Random(f"{kind} {feature}")
     for _ in range(100):
-        scheme = draw_with(feature, rng.randrange(10**6), is_hosted=is_hosted)
+        scheme = draw_with(feature, seed + rng.randrange(10**6), is_hosted=is_hosted)
         others = [each for each in KINDS if each != kind and rng.random() < 0.3]
         adders = KINDS | ({"codec": _add_aligned_codec} if is_hosted else {})
         scheme = add_terms(rng, scheme, others, adders)

@@ -8,7 +8,6 @@ from typing import Any
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
-from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.vocabulary import (
     Axis,
     Expert,
@@ -56,18 +55,12 @@ def mixed_program(scheme: Scheme) -> Program:
     return build_program(scheme, task_of(scheme), Tokens().example_shapes())
 
 
-def drawn_mixtures(number: int, precision: str = "fp64") -> list[Scheme]:
-    """Draws schemes that the checker accepts: experts, shards and exchanges."""
-    draw = random.Random(0)
-    found: list[Scheme] = []
-    while len(found) < number:
-        scheme = _drawn(draw, precision)
-        if not any(each.severity == "error" for each in check_legality(scheme)):
-            found.append(scheme)
-    return found
+def draw_mixture(seed: int) -> Scheme:
+    """Draws a scheme that the checker accepts: experts, shards and exchanges."""
+    return products.draw_legal(_drawn, seed)
 
 
-def _drawn(draw: random.Random, precision: str) -> Scheme:
+def _drawn(draw: random.Random) -> Scheme:
     exchange = {
         "centralization": draw.choice(products.CENTRALIZATIONS),
         "consistency": draw.choice(products.RULES),
@@ -88,7 +81,7 @@ def _drawn(draw: random.Random, precision: str) -> Scheme:
         *site,
         *inner,
         model=model,
-        precision=precision,
+        precision="fp64",
         accumulate=draw.choice((1, 1, 2)),
         remat=draw.choice(("none", "block", "full")),
     )

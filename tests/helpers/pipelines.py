@@ -9,7 +9,6 @@ from typing import Any
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
-from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.vocabulary import (
     Cast,
     CrossEntropy,
@@ -87,15 +86,9 @@ def piped_program(scheme: Scheme, num_examples: int = EXAMPLES) -> Program:
     return build_program(scheme, piped_task(scheme), shapes)
 
 
-def drawn_pipes(number: int) -> list[Scheme]:
-    """Draws schemes that the checker accepts: a pipeline, shards and exchanges."""
-    draw = random.Random(0)
-    found: list[Scheme] = []
-    while len(found) < number:
-        scheme = _drawn(draw)
-        if not any(each.severity == "error" for each in check_legality(scheme)):
-            found.append(scheme)
-    return found
+def draw_pipeline(seed: int) -> Scheme:
+    """Draws a scheme that the checker accepts: a pipeline, shards and exchanges."""
+    return products.draw_legal(_drawn, seed)
 
 
 def _drawn(draw: random.Random) -> Scheme:

@@ -9,7 +9,7 @@ import itertools
 import math
 import random
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
@@ -213,15 +213,16 @@ class Sorted:
 
 
 @functools.cache
-def one_axis(size: int = 4, precision: str = "fp32") -> Sorted:
+def one_axis() -> Sorted:
     """Sorts the whole product over one axis."""
-    return sort(everything(size, precision))
+    choices = itertools.product(RULES, CENTRALIZATIONS, CODECS)
+    return sort(scheme_of((4,), (choice,), "fp32") for choice in choices)
 
 
-def everything(size: int = 4, precision: str = "fp32") -> Iterator[Scheme]:
-    """Yields the whole product over one axis."""
-    for choice in itertools.product(RULES, CENTRALIZATIONS, CODECS):
-        yield scheme_of((size,), (choice,), precision)
+def list_one_axis(precision: str) -> list[Scheme]:
+    """Returns the legal schemes over one axis, without asking the checker again."""
+    choices = (_choice(scheme.replicas[0]) for scheme in one_axis().accepted)
+    return [scheme_of((4,), (choice,), precision) for choice in choices]
 
 
 @functools.cache
@@ -292,6 +293,7 @@ def two_axes(precision: str = "fp32", one_in: int = 1) -> Sorted:
     )
 
 
+@functools.cache
 def chosen_pairs(precision: str = "fp32") -> tuple[Scheme, ...]:
     """Returns every eighth pair of axes, and the few that have `onebit`."""
     accepted = two_axes(precision).accepted
@@ -320,6 +322,15 @@ def drawn(num: int, precision: str = "fp32", seed: int = 0) -> tuple[Scheme, ...
         if not any(f.severity == "error" for f in iter_findings(scheme)):
             found[scheme] = None
     return tuple(found)
+
+
+def draw_legal(draw: Callable[[random.Random], Scheme], seed: int) -> Scheme:
+    """Returns the first of a seed's draws that the checker accepts."""
+    rng = random.Random(seed)
+    while True:
+        scheme = draw(rng)
+        if not any(found.severity == "error" for found in iter_findings(scheme)):
+            return scheme
 
 
 def star(precision: str = "fp32") -> tuple[Scheme, ...]:

@@ -226,10 +226,9 @@ TRANSFORMER_FEATURES = (
 )
 FEATURES = GENERAL_FEATURES + TRANSFORMER_FEATURES
 RATE = "train.optimizer.lr"
-# These features and seeds give the draws that are compared with the reference engine.
-DRAWS = (
-    *itertools.product(GENERAL_FEATURES, range(8)),
-    *itertools.product(TRANSFORMER_FEATURES, range(2)),
+# So many draws of each feature are compared with the reference engine.
+GENERAL_SEEDS, TRANSFORMER_SEEDS = 8, 2
+RARE_DRAWS = (
     ("rows", 13),  # Few legal draws keep their rows on the host, as this one does.
     # These have the pairs, formats and counts that `tests/test_schemes.py` would miss.
     *(("gated = true", seed) for seed in (4, 5, 7, 24)),
@@ -238,7 +237,7 @@ DRAWS = (
     ("pipeline", 4),
 )
 # These are drawn with `is_hosted`, and also train with a host for each stage.
-HOSTED_DRAWS = tuple(itertools.product(("gated = true", "base"), range(2)))
+HOSTED_FEATURES = ("gated = true", "base")
 
 
 def draw_with(feature: str, seed: int, *, is_hosted: bool = False) -> Scheme:

@@ -12,7 +12,6 @@ import numpy as np
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
-from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.vocabulary import (
     Axis,
     Call,
@@ -114,15 +113,9 @@ def alone_and_in_pairs(precision: str) -> Iterator[Scheme]:
             yield cut_scheme(*axes, precision=precision)
 
 
-def drawn(number: int, precision: str) -> list[Scheme]:
-    """Draws schemes on 8 devices that the checker accepts: shards and exchanges."""
-    draw = random.Random(0)
-    found: list[Scheme] = []
-    while len(found) < number:
-        scheme = cut_scheme(*_axes(draw), precision=precision)
-        if not any(each.severity == "error" for each in check_legality(scheme)):
-            found.append(scheme)
-    return found
+def draw_sharded(seed: int) -> Scheme:
+    """Draws a scheme on 8 devices that the checker accepts: shards and exchanges."""
+    return products.draw_legal(lambda x: cut_scheme(*_axes(x), precision="fp64"), seed)
 
 
 def _axes(draw: random.Random) -> list[tuple[str, int, Any]]:

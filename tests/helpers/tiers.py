@@ -23,7 +23,7 @@ DURATIONS = ".ci/durations"
 LIMIT = 0.2  # processor seconds
 
 
-def read_costly_cases(path: Path) -> set[str]:
+def read_cases(path: Path) -> set[str]:
     """Returns the node ids in a file, which has one on each line."""
     if not path.exists():
         return set()
@@ -56,7 +56,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
-    costly = read_costly_cases(config.rootpath / DURATIONS)
+    costly = read_cases(config.rootpath / DURATIONS)
     for item in items:
         is_placed = any(map(item.get_closest_marker, ("slow", "whole_run")))
         if item.nodeid in costly and not is_placed:
@@ -100,7 +100,7 @@ class _Recorder:
         if hasattr(session.config, "workerinput"):
             return
         path = session.config.rootpath / DURATIONS
-        costly = read_costly_cases(path) - self._measured.keys()
+        costly = read_cases(path) - self._measured.keys()
         costly |= {case for case, seconds in self._measured.items() if seconds > LIMIT}
         lines = [f"{case}\n" for case in sorted(costly)]
         path.write_text("".join(lines), encoding="utf-8")

@@ -121,7 +121,6 @@ def test_the_run_of_an_imported_model_predicts_without_its_folder(
     np.testing.assert_allclose(found, stored["probabilities"], 0, 1e-6)
 
 
-@pytest.mark.slow
 def test_a_chat_model_answers_without_its_folder(copy_release, capsys):
     stored = copy_release("d1d4dddc/chats")["stored"]
     shutil.rmtree("base")

@@ -234,7 +234,6 @@ def empty_hub(monkeypatch, tmp_path):
         yield hub
 
 
-@pytest.mark.slow
 def test_every_stage_has_the_final_adapters(copy_release, call_json, empty_hub):
     stored = copy_release(SECOND_ROUND)["stored"]
     assert_status("run", stored["status"], call_json)
@@ -268,7 +267,6 @@ def test_a_quorum_of_stages_goes_on(reopen, call_json):
     assert_status(study.run_dir, resumed["status"], call_json)
 
 
-@pytest.mark.slow
 def test_a_site_with_noisy_metrics_keeps_its_persons(reopen, monkeypatch):
     _, study = reopen("db0f7247/persons")
     table = study.site_dir(0).with_name("site0.csv")

@@ -48,7 +48,6 @@ def test_virtual_devices_are_made_and_fp64_is_switched_on():
     assert prepared(3, "fp64", "--xla_dump_to=") == ["3", "float64"]
 
 
-@pytest.mark.slow
 def test_a_number_that_the_user_has_set_stays():
     message, dtype = prepared(4, flags=f"{devices.DEVICE_COUNT_FLAG}=2")
     assert message.startswith("the mesh needs 4 devices, this machine has 2 (cpu)")

@@ -46,6 +46,7 @@ def watch_mesh(monkeypatch, act):
     monkeypatch.setattr(MeshEngine, "__init__", init_and_watch)
 
 
+@pytest.mark.slow
 def test_run_returns_to_the_last_checked_step(tmp_path, monkeypatch):
     def damage(program, state):
         steps.append(step := int(state.step))

@@ -82,7 +82,6 @@ def test_a_signal_saves_and_ends_with_its_code(tmp_path, number):
     assert params_of(folder, step).tobytes() == final_params(step).tobytes()
 
 
-@pytest.mark.slow
 def test_a_second_signal_leaves_at_once(tmp_path):
     process = start(tmp_path / "run", sleep=300, compiles="")
     wait_for(lambda: (tmp_path / "run" / "metrics.jsonl").exists())
@@ -92,7 +91,6 @@ def test_a_second_signal_leaves_at_once(tmp_path):
     assert process.wait(timeout=30) == 130
 
 
-@pytest.mark.slow
 def test_where_nothing_is_lost_the_first_signal_leaves_at_once(tmp_path):
     process = start(tmp_path / "run", sleep=300)
     read_until(process, "compiling")

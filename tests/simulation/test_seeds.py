@@ -38,6 +38,7 @@ def test_a_seed_tells_the_same_story_in_another_process():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("last_digit", range(10))
-def test_further_seeds_keep_the_invariants(last_digit):
-    assert "0 of 50 stories failed" in simulate(f"{last_digit}:500:10")
+@pytest.mark.sweep(count=25)
+def test_further_stories_keep_the_invariants(seed):
+    # Starting the simulator takes as long as many stories, so a seed stands for 20.
+    assert "0 of 20 stories failed" in simulate(f"{20 * seed}:{20 * (seed + 1)}")

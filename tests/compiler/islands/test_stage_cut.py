@@ -25,7 +25,6 @@ def list_layers(part):
     return sorted(path for path in part.paths if not path.startswith("blocks/"))
 
 
-@pytest.mark.slow
 def test_a_stage_holds_its_halves_of_two_bottlenecks_and_sends_only_their_values(
     tmp_path,
 ):
@@ -50,7 +49,6 @@ def test_a_stage_holds_its_halves_of_two_bottlenecks_and_sends_only_their_values
     assert direct == 2 * relayed > 0
 
 
-@pytest.mark.slow
 def test_a_heavy_tied_head_is_shared_and_displaces_blocks(tmp_path):
     _, parts = cut(tmp_path, layers=8, model="tied = true")
     assert find_holders(parts) == {"embed": [0, 1]}

@@ -166,7 +166,6 @@ def test_eight_bits_by_token_train_like_eight_for_all_arrays_of_a_cut(root):
     assert by_token == pytest.approx(train("even", "rotated(bits = 8)"), rel=1e-10)
 
 
-@pytest.mark.slow
 def test_the_cut_follows_the_bytes_of_each_block_from_two_traces(tmp_path, monkeypatch):
     def trace(*arguments, original=slices.SlicedTrace):
         traces.append(original(*arguments))
@@ -243,7 +242,6 @@ def test_the_stages_of_a_flax_model_train_like_the_uncut_one(tmp_path):
     assert_trains_like_the_uncut_model(text, tmp_path, Hourglass)
 
 
-@pytest.mark.slow
 def test_an_impossible_cut_names_what_crosses(tmp_path, monkeypatch):
     def penalized(model, batch):
         return (model(batch["x"]) * model.blocks[0].kernel.sum()).mean()

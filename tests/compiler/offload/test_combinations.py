@@ -14,14 +14,13 @@ from diamond.compiler.offload import turns
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
-from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Lora, Ternary
 from diamond.runtime.reference import ReferenceEngine
 from diamond.runtime.tasks.task import make_task
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
-from tests.helpers.products import CENTRALIZATIONS, CODECS, RULES
+from tests.helpers.products import CENTRALIZATIONS, CODECS, RULES, sort
 from tests.helpers.shards import MODEL, Tokens, cut_program, cut_scheme, tokens_at
 
 ADAM = "optimizer = adam(lr = cosine(peak = 0.01))"
@@ -152,27 +151,27 @@ def test_the_copies_of_a_period_are_as_planned(monkeypatch: pytest.MonkeyPatch) 
         )
 
 
-def _list_exchanges() -> list[Any]:
+def _list_exchanges() -> tuple[Any, ...]:
     blocks: list[Any] = [{"compression": codec} for codec in CODECS]
     blocks += [{"centralization": term} for term in CENTRALIZATIONS]
     blocks += [{"consistency": rule} for rule in RULES]
     model = dataclasses.replace(MODEL, width=8, heads=2)
-    params = []
-    for block in blocks:
-        scheme = cut_scheme(("site", 4, block), model=model, offload="parameters")
-        if not any(each.severity == "error" for each in check_legality(scheme)):
-            params.append(pytest.param(scheme, id=str(*block.values())))
-    return params
+    schemes = (
+        cut_scheme(("site", 4, block), model=model, offload="parameters")
+        for block in blocks
+    )
+    return sort(schemes).accepted
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("scheme", _list_exchanges())
-def test_every_legal_exchange_follows_the_reference(scheme: Any) -> None:
-    with jax.enable_x64(True):
-        program = cut_program(scheme)
-        program.certify()
-        pair = Pair(program, ReferenceEngine(scheme, program.task))
-        follow_copies(pair, tokens_at, steps=5, tolerance=1e-10)
+@pytest.mark.sweep(count=40)
+def test_every_legal_exchange_follows_the_reference(deal) -> None:
+    for scheme in deal(_list_exchanges()):
+        print(scheme.replicas)
+        with jax.enable_x64(True):
+            program = cut_program(scheme)
+            program.certify()
+            pair = Pair(program, ReferenceEngine(scheme, program.task))
+            follow_copies(pair, tokens_at, steps=5, tolerance=1e-10)
 
 
 @pytest.mark.slow

@@ -106,7 +106,6 @@ def test_the_plan_has_only_narrow_messages_between_ticks():
     assert sent == {EXAMPLES // 4 * TOKENS * NARROW}
 
 
-@pytest.mark.slow
 def test_stages_with_dropout_do_not_sum_the_gradients_of_frozen_ends():
     model = replace(GPT, layers=2)
     scheme = cut_scheme(STAGES, model=model, precision="fp32", adapt=Lora(rank=2))
@@ -116,7 +115,6 @@ def test_stages_with_dropout_do_not_sum_the_gradients_of_frozen_ends():
     assert [m.elements for m in flow.messages if m.kind == "all-reduce"] == [1]
 
 
-@pytest.mark.slow
 def test_an_evaluation_sends_only_narrow_messages():
     program = make_program(STAGES, model=PAIRS, precision="fp32")
     measure = make_mesh_measure(program.executables._context)

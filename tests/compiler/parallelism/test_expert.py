@@ -41,7 +41,7 @@ from tests.helpers.conversion import Pair
 from tests.helpers.experts import (
     EXPERT,
     MODEL,
-    drawn_mixtures,
+    draw_mixture,
     mixed,
     mixed_program,
     task_of,
@@ -53,7 +53,6 @@ from tests.helpers.shards import EXAMPLES, TOKENS, Tokens, tokens_at
 STEPS = 10
 TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5}
 FP32 = 4
-PARTS = 10
 LANE = ("lane", 2, EXPERT)
 FEW = dataclasses.replace(MODEL, layers=1)
 
@@ -174,11 +173,9 @@ def test_in_fp32() -> None:
         _hold(_staged(schedule, precision="fp32"))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(PARTS))
-def test_drawn_schemes(part: int) -> None:
-    for scheme in drawn_mixtures(40)[part::PARTS]:
-        _hold(scheme)
+@pytest.mark.sweep(count=40)
+def test_a_drawn_scheme(seed: int) -> None:
+    _hold(draw_mixture(seed))
 
 
 @pytest.mark.slow

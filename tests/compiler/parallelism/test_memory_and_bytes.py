@@ -51,7 +51,6 @@ def test_earlier_stages_hold_one_eighth_of_the_optimizer(stage: int) -> None:
     assert abs(held["optimizer"] / (2 * values * FP32) - 1 / 8) < 0.05 / 8
 
 
-@pytest.mark.slow
 def test_stages_1_and_2_send_as_much_as_an_all_reduce() -> None:
     for stage in (1, 2):
         plan = cut_program(cut_scheme(("host", 4, Zero(stage)), precision="fp32")).plan
@@ -83,7 +82,6 @@ def test_stage_1_sends_all_layers_in_one_message() -> None:
     assert _count_messages(1) == (1, 1)
 
 
-@pytest.mark.slow
 def test_at_stage_3_a_layer_crosses_in_one_message() -> None:
     layers = MODEL.layers + 3  # The embedding, the blocks, the norm and the head.
     assert _count_messages(3) == (layers, 2 * layers - 1)
@@ -139,7 +137,6 @@ def test_a_block_over_tokens_sends_so_many_times_its_queries(
     program.certify()
 
 
-@pytest.mark.slow
 def test_gradients_are_summed_over_tokens_in_shards() -> None:
     axes = (("host", 2, Zero(3)), ("lane", 4, Sequence("ring")))
     plan = cut_program(cut_scheme(*axes, precision="fp32")).plan
@@ -171,7 +168,6 @@ def _temporary(*axes: tuple[str, int, Any], **settings: Any) -> int:
     return int(step.memory_analysis().temp_size_in_bytes)
 
 
-@pytest.mark.slow
 def test_eight_devices_need_one_eighth_for_a_row_of_tokens() -> None:
     alone = _temporary()
     dealt = _temporary(("lane", 8, Sequence("all_to_all")))

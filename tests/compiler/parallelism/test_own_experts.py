@@ -143,7 +143,6 @@ def test_the_equations_have_the_balance_term(axis):
     assert "loss + 0.1 imbalance of experts at" in build(axis)[2].plan.equations[0]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("fp64")
 def test_a_loss_that_reads_a_balanced_mixture_is_refused():
     def loss(model, batch):

@@ -12,7 +12,7 @@ from tests.helpers.pipelines import (
     MODEL,
     TERMS,
     count_examples,
-    drawn_pipes,
+    draw_pipeline,
     piped,
     piped_program,
     piped_task,
@@ -157,7 +157,6 @@ def test_recomputation_inside_blocks(schedule: str, remat: str) -> None:
     _hold(piped(TERMS[schedule], 2, remat=remat))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("index", range(64))
-def test_drawn_schemes(index: int) -> None:
-    _hold(drawn_pipes(index + 1)[index])
+@pytest.mark.sweep(count=64)
+def test_a_drawn_scheme(seed: int) -> None:
+    _hold(draw_pipeline(seed))

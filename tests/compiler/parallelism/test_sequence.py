@@ -114,7 +114,6 @@ def test_half_precision_is_summed_in_single() -> None:
     assert "preferred_element_type=bfloat16" not in text
 
 
-@pytest.mark.slow
 def test_evaluation_sees_tokens_in_their_order() -> None:
     scheme = cut_scheme(("lane", 4, Sequence("ring")))
     program, engine = cut_program(scheme), ReferenceEngine(scheme, task_of(scheme))
@@ -124,7 +123,6 @@ def test_evaluation_sees_tokens_in_their_order() -> None:
     assert found == pytest.approx(expected, rel=1e-12)
 
 
-@pytest.mark.slow
 def test_a_batch_is_dealt_out_once() -> None:
     program = cut_program(cut_scheme(("lane", 4, Sequence("ring"))))
     states = [program.init(jax.random.key(0)) for _ in range(2)]

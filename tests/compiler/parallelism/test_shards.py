@@ -26,14 +26,13 @@ from tests.helpers.shards import (
     alone_and_in_pairs,
     cut_program,
     cut_scheme,
-    drawn,
+    draw_sharded,
     task_of,
     tokens_at,
 )
 
 STEPS = 10
 TOLERANCES = {"fp64": 1e-10, "fp32": 1e-5}
-PARTS = 20
 
 
 def _hold(scheme: Scheme) -> None:
@@ -67,6 +66,7 @@ def test_some_of_them_in_fp32() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_all_of_them_in_fp32() -> None:
     for scheme in alone_and_in_pairs("fp32"):
         _hold(scheme)
@@ -99,14 +99,6 @@ def test_tokens_keep_their_places_in_microbatches(method: str) -> None:
     _hold(cut_scheme(*axes, model=model, accumulate=2, remat="block"))
 
 
-@pytest.mark.slow
-def test_the_first_drawn_schemes() -> None:
-    for scheme in drawn(3, "fp64"):
-        _hold(scheme)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("part", range(PARTS))
-def test_drawn_schemes(part: int) -> None:
-    for scheme in drawn(300, "fp64")[part::PARTS]:
-        _hold(scheme)
+@pytest.mark.sweep(count=300)
+def test_a_drawn_scheme(seed: int) -> None:
+    _hold(draw_sharded(seed))

@@ -1,8 +1,4 @@
-"""The certificate under XLA's compilers for CPUs, GPUs and TPUs. Nothing is run.
-
-There are as many parts of the schemes as shares of the slow tests, so each run of CI
-certifies a handful of them.
-"""
+"""The certificate under XLA's compilers for CPUs, GPUs and TPUs. Nothing is run."""
 
 import json
 import sys
@@ -12,15 +8,14 @@ import pytest
 from diamond.dsl.vocabulary.hardware import ACCELERATORS
 from tests.helpers import compilers
 
-PARTS = 12
 each_accelerator = pytest.mark.parametrize("device", ["a100", "v5e"])
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.sweep(count=24)
 @each_accelerator
-def test_examples_and_drawn_schemes_certify(device: str, part: int) -> None:
-    cases = compilers.list_schemes(device)[part::PARTS]
+def test_examples_and_drawn_schemes_certify(device: str, deal) -> None:
+    cases = deal(compilers.list_schemes(device))
     verdicts = compilers.certify(device, cases)
     assert list(verdicts) == cases
     assert {c: v for c, v in verdicts.items() if not v.startswith("certified")} == {}

@@ -66,7 +66,6 @@ def test_any_change_of_a_file(text: str, rng: random.Random, words: list[str]) -
 PATHS = ("train.steps", "train.optimizer.lr", "replicas.a.consistency.every", "mesh.a")
 
 
-@pytest.mark.slow
 @given(
     st.sampled_from(TEXTS),
     st.sampled_from(PATHS),

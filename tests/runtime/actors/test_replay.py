@@ -93,8 +93,8 @@ SCHEMES = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.fast_cases("randomk", "damped")
+@pytest.mark.sweep(count=2)
 @pytest.mark.parametrize("name", SCHEMES)
 def test_random_runs_are_replayed(tmp_path, name, seed) -> None:
     draw = random.Random(f"{name} {seed}")

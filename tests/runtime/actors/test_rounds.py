@@ -53,7 +53,6 @@ def test_a_round_in_flight_leaves_a_checkpoint_the_mean(tmp_path) -> None:
         np.testing.assert_allclose(after, before, rtol=0, atol=1e-12)
 
 
-@pytest.mark.slow
 def test_a_checkpoint_of_the_mean_sends_no_queued_round_again(tmp_path) -> None:
     rule = (
         "consistency = local(every = 2, delay = 3, progress = keep, outer = nesterov)"
@@ -100,7 +99,6 @@ def test_the_others_go_on_and_a_newcomer_takes_the_place(tmp_path) -> None:
     run.assert_replayed()
 
 
-@pytest.mark.slow
 def test_a_late_member_adds_its_progress_and_not_its_old_parameters(tmp_path) -> None:
     text = write_scheme(
         "consistency = local(every = 2); "
@@ -119,7 +117,6 @@ def test_a_late_member_adds_its_progress_and_not_its_old_parameters(tmp_path) ->
     run.assert_replayed()
 
 
-@pytest.mark.slow
 def test_a_stopped_run_goes_on_and_too_few_go_back_to_its_checkpoint(tmp_path) -> None:
     [saved] = simulate(DILOCO, tmp_path, stop_at=1.0).select("saved")
     assert 0 < saved["step"] < STEPS
@@ -137,7 +134,6 @@ def test_exchanges_keep_their_period_over_a_loss_and_a_stop(tmp_path) -> None:
     assert simulate(DILOCO, tmp_path).select("exchanged")[0]["clock"] == clock + 1
 
 
-@pytest.mark.slow
 def test_members_that_always_die_at_the_end_use_up_their_restarts(
     tmp_path, monkeypatch
 ) -> None:
@@ -149,7 +145,6 @@ def test_members_that_always_die_at_the_end_use_up_their_restarts(
         simulate(DILOCO, tmp_path)
 
 
-@pytest.mark.slow
 def test_fewer_members_gossip_in_a_cycle_of_their_own(tmp_path) -> None:
     text = write_scheme(
         "centralization = gossip", data="digits { batch = 6 }", mesh="mesh { site = 3 }"

@@ -113,7 +113,6 @@ def test_steps_are_taken_between_a_contribution_and_its_results(
     run.assert_equal_to_mesh()
 
 
-@pytest.mark.slow
 def test_the_arrival_of_an_earlier_round_does_not_stop_a_member(tmp_path, acts) -> None:
     run = simulate(write_scheme(QUEUED), tmp_path)
     first = run.select("exchanged")[0]["clock"]
@@ -166,7 +165,6 @@ def test_running_ahead_changes_no_result(tmp_path, acts, monkeypatch, name) -> N
     run.assert_replayed()
 
 
-@pytest.mark.slow
 def test_no_step_keeps_a_quorum_waiting_after_its_exchange(tmp_path, acts) -> None:
     simulate(SCHEMES["quorum"], tmp_path)
     ends = [i for i, act in enumerate(acts) if act == "done"]

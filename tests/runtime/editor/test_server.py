@@ -141,7 +141,6 @@ def test_closing_clears_the_diagnostics(client):
     client.open("")
 
 
-@pytest.mark.slow
 def test_a_scheme_imports_nothing_and_reads_no_data(tmp_path):
     client = start_server(tmp_path)
     with client.process:
@@ -165,7 +164,6 @@ def test_a_scheme_imports_nothing_and_reads_no_data(tmp_path):
     assert not {"jax", "jaxlib", "numpy", "other", "given"} & set(modules)
 
 
-@pytest.mark.slow
 def test_the_server_ends_with_its_editor():
     result = subprocess.run(SERVER, input=b"", capture_output=True)
     assert (result.returncode, result.stdout) == (0, b"")

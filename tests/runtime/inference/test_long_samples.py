@@ -21,7 +21,6 @@ def test_sample_takes_plugins():
     assert any("--plugin" in option.opts for option in sample.params)
 
 
-@pytest.mark.slow
 def test_a_sample_goes_on_beyond_the_context(tmp_path):
     text = "one two three four five six seven eight nine ten. " * 200
     (tmp_path / "a.txt").write_text(text)

@@ -45,7 +45,6 @@ def test_the_likeliest_tokens_are_those_of_whole_passes(settings) -> None:
     assert len(set(drawn)) > 1
 
 
-@pytest.mark.slow
 def test_draws_depend_on_the_seed_and_the_temperature() -> None:
     term, model, params = make({})
 

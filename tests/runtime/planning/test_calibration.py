@@ -119,7 +119,6 @@ def test_a_scheme_computes_for_as_long_as_its_own_step_took(timed_steps, tmp_pat
     assert find_machine(scheme) == MACHINE
 
 
-@pytest.mark.slow
 def test_each_other_step_is_timed_anew(timed_steps, tmp_path):
     texts = [
         REPLICAS,
@@ -164,7 +163,6 @@ def test_an_accelerator_is_timed_on_a_product_and_a_sum(monkeypatch):
     assert (machine.product_flops, machine.bandwidth) == (10 * 8**3, 30 * 128 / 4)
 
 
-@pytest.mark.slow
 def test_the_real_probes_give_a_machine_that_the_cache_accepts(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(probes, "SECONDS", 0.0)

@@ -135,7 +135,6 @@ def test_replicas_get_an_exchange_only_on_a_network(link, monkeypatch):
     assert search.find_plain(best).values.keys() == {SITE}
 
 
-@pytest.mark.slow
 def test_three_sites_with_a_batch_of_64_get_coded_stages_on_their_own_hosts():
     search, best, said = plan(write(train="", batch=64))
     assert "remat = none: no faster, since a link sets the pace" in said
@@ -145,7 +144,6 @@ def test_three_sites_with_a_batch_of_64_get_coded_stages_on_their_own_hosts():
     assert "the times hold if the coordinator relays" in said
 
 
-@pytest.mark.slow
 def test_scaled_stages_are_close_to_traced_ones():
     pricer = Pricer(Source("a", write("layers = 2", sites=2)), (), Path(), A100)
     pricer.price({SITE: pipelines.write(16, "rotated(bits = 4)")})
@@ -159,7 +157,6 @@ def test_scaled_stages_are_close_to_traced_ones():
     assert pricer.stages.scale(find_planned_stages(coded)) is None
 
 
-@pytest.mark.slow
 def test_a_cut_is_moved_away_from_a_slow_card():
     hardware = f"{BUS}; device = [l4, h100]"
     text = write("layers = 6", hardware=hardware, sites=2)
@@ -197,7 +194,6 @@ def test_bounds_lie_below_what_a_trace_finds_and_rule_out_losers():
     assert "not fit" in bounds.rule_out(pricer, {SITE: "replicas"}, "site", known, pace)
 
 
-@pytest.mark.slow
 def test_expert_is_never_chosen_in_silence(monkeypatch):
     monkeypatch.setattr(decisions, "STRATEGIES", ("zero(stage = 3)",))
     _, best, said = plan(write("layers = 1; experts = 8", batch=2, sites=2))

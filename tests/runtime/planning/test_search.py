@@ -193,7 +193,6 @@ def test_every_number_that_may_be_open_has_values():
     assert names - others == set(decisions.NUMBERS)
 
 
-@pytest.mark.slow
 def test_remat_is_the_fastest_that_fits():
     text = """
     model transformer { layers = 4; width = 256; heads = 2; context = 2048 }

@@ -300,7 +300,6 @@ def test_a_run_states_its_promise_and_stores_no_secret(call, monkeypatch):
     assert (status["privacy"]["used"], status["privacy"]["steps"]) == (8, ALLOWED)
 
 
-@pytest.mark.slow
 def test_an_old_checkpoint_uses_the_budget_up_and_leaves_a_model(call):
     train = "steps = 40; checkpoint = 10"
     Path("a.diamond").write_text(write_private(train=train))
@@ -333,7 +332,6 @@ def test_orderly_stops_and_a_change_of_accumulate_cost_no_step(tmp_path):
     assert count_drawn(tmp_path / "privacy.json") == 60
 
 
-@pytest.mark.slow
 def test_equal_seeds_give_other_models(call):
     Path("a.diamond").write_text(write_private())
     outputs = [call(f"run a.diamond --out {x} --format json")[1] for x in "ab"]

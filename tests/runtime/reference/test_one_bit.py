@@ -47,7 +47,6 @@ def test_it_is_plain_adam_before_it_starts(optimizer):
     close(got, run(On(4), steps=3, optimizer=optimizer))
 
 
-@pytest.mark.slow
 def test_the_corrected_second_moment_stays_what_it_was():
     engine = engine_of(On(4, codec=CODEC), optimizer=ADAM)
     state = trained(engine, 3)

@@ -5,6 +5,7 @@ tests hold the compiled exchanges to that engine.
 """
 
 import functools
+import itertools
 from pathlib import Path
 
 import jax
@@ -41,6 +42,7 @@ CODECS = [
     "int8 for 10 steps, then qsgd(bits = 2)",
     "auto",
 ]
+SETTINGS = list(itertools.product(CODECS, ["synchronous", LOCAL], [7, 4]))
 
 
 def write(reduce, codec, rule, sites):
@@ -81,10 +83,10 @@ def measure_shortfall(reduce, *settings):
     return plain - robust
 
 
-@pytest.mark.parametrize("codec", CODECS)
-@pytest.mark.parametrize("rule", ["synchronous", LOCAL])
-@pytest.mark.parametrize("sites", [7, 4])
-def test_a_pair_learns_or_is_refused(codec, rule, sites):
+@pytest.mark.sweep(count=len(SETTINGS))
+def test_a_pair_learns_or_is_refused(deal):
+    [(codec, rule, sites)] = deal(SETTINGS)
+    print(f"{codec} under {rule}, with {sites} sites")
     shortfalls = {}
     for reduce in ROBUST_MEANS:
         _, found = diagnose(Source("a.diamond", write(reduce, codec, rule, sites)))

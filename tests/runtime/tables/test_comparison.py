@@ -92,7 +92,6 @@ def test_a_regression_is_compared_as_far_as_the_policy_allows(tables):
     assert "percentage of missing" in told
 
 
-@pytest.mark.slow
 def test_a_new_run_stops_and_a_stored_one_goes_on(tables, fp64):
     def run(settings):
         scheme, _ = load_text(tables.write_scheme(FILES + settings))
@@ -145,7 +144,6 @@ def test_folds_that_are_refused(tables):
             tables.open(setting)
 
 
-@pytest.mark.slow
 def test_predictions_fold_as_training_did(tables, fp64):
     tables.write(c=["a", "b", "r", "s"] * 15, y=[1, 2, 6, 8] * 15)
     scheme, _ = load_text(tables.write_scheme(FOLD))

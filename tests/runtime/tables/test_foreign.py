@@ -128,7 +128,6 @@ def test_declared_missing_codes_are_missing(tmp_path, name, code, option):
     assert read(tmp_path).read("xy").to_pydict() == {"x": [1, None], "y": ["yes", None]}
 
 
-@pytest.mark.slow
 def test_any_date_format_of_stata_is_a_date(tmp_path):
     columns = {"x": [1], "y": [1], "t": [1]}
     write(tmp_path / "a.dta", columns, variable_format={"t": "%tdDD/NN/CCYY"})
@@ -184,7 +183,6 @@ def test_a_bad_cell_has_its_row(tmp_path, cell, message):
         read(tmp_path)
 
 
-@pytest.mark.slow
 def test_no_sheet_is_chosen_in_silence(tmp_path):
     path, messages = tmp_path / "a.xlsx", []
     write_sheets(path, codes=[["x", "age"], ["y", "ill"]], old=[["x", "y"], [1, 0]])
@@ -232,7 +230,6 @@ def test_new_rows_follow_the_separator_of_the_scheme(tmp_path, separator):
     assert block.read_column("x").to_pylist() == [1.5]
 
 
-@pytest.mark.slow
 def test_a_label_among_measurements_is_doubted_until_it_is_listed(tmp_path):
     columns, log = {"x": [3, 99, 4, 5], "y": [1, 0, 1, 0]}, []
     write(tmp_path / "a.sav", columns, variable_value_labels={"x": {99: "unknown"}})

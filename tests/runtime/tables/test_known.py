@@ -94,7 +94,6 @@ def test_a_statement_must_be_complete(known, message):
         load(known)
 
 
-@pytest.mark.slow
 def test_new_rows_are_read_as_in_training(tmp_path):
     write_rows(tmp_path / "0.csv")
     diamond.run(load(), tmp_path / "run", tmp_path, progress=False)

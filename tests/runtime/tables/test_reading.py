@@ -376,30 +376,26 @@ def draw_writer(draw):
     return write_rows, ending
 
 
-@pytest.mark.parametrize(
-    "seeds", [range(20), pytest.param(range(20, 300), marks=pytest.mark.slow)]
-)
-def test_a_random_form_gives_the_clean_arrays(tmp_path, monkeypatch, seeds):
+@pytest.mark.sweep(count=300, fixed=range(20))
+def test_a_random_form_gives_the_clean_arrays(tmp_path, monkeypatch, seed):
     settings = {
         "inputs": ("dose", "count"),
         "categories": ("ward",),
         "time": "day",
         "held_out": 0.25,
     }
-    for seed in seeds:
-        draw = random.Random(seed)
-        rows = draw_table(draw)
-        columns = pa.Table.from_pylist(rows).to_pydict()
-        clean = read(tmp_path / f"clean{seed}", {"a.parquet": columns}, **settings)
-        write_rows, ending = draw_writer(draw)
-        cuts = [0, *sorted(draw.sample(range(1, len(rows)), draw.randrange(4))), None]
-        files = {
-            f"{i}{ending}": write_rows(rows[cuts[i] : cuts[i + 1]])
-            for i in range(len(cuts) - 1)
-        }
-        with monkeypatch.context() as patch:
-            if draw.random() < 0.3:
-                convert_in_parts(patch, 200)
-            data = read(tmp_path / str(seed), files, **settings)
-        assert list_rows(data) == list_rows(clean), seed
-        assert data.held_out_rows.tolist() == clean.held_out_rows.tolist(), seed
+    draw = random.Random(seed)
+    rows = draw_table(draw)
+    columns = pa.Table.from_pylist(rows).to_pydict()
+    clean = read(tmp_path / "clean", {"a.parquet": columns}, **settings)
+    write_rows, ending = draw_writer(draw)
+    cuts = [0, *sorted(draw.sample(range(1, len(rows)), draw.randrange(4))), None]
+    files = {
+        f"{i}{ending}": write_rows(rows[cuts[i] : cuts[i + 1]])
+        for i in range(len(cuts) - 1)
+    }
+    if draw.random() < 0.3:
+        convert_in_parts(monkeypatch, 200)
+    data = read(tmp_path / "drawn", files, **settings)
+    assert list_rows(data) == list_rows(clean)
+    assert data.held_out_rows.tolist() == clean.held_out_rows.tolist()

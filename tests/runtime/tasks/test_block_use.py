@@ -321,7 +321,6 @@ def test_a_block_may_have_its_own_transformation(least, monkeypatch):
     assert_trains_as_written(program, parts, monkeypatch)
 
 
-@pytest.mark.slow
 def test_a_jitted_loss_keeps_nothing_of_the_probe():
     losses = nnx.jit(own.plain), own.plain
     tasks = [own.make_own_task(scheme_of({}), loss=loss) for loss in losses]

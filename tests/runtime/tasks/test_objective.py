@@ -80,7 +80,6 @@ def test_a_loss_that_would_read_shards_is_refused(case):
         own.make_own_task(scheme_of(case), loss=own.decayed)
 
 
-@pytest.mark.slow
 def test_tokens_that_do_not_split_are_refused():
     def loss(model, batch):
         return own.entropies(model(batch["x"][:, :-1]), batch["x"][:, 1:]).mean()

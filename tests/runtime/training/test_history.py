@@ -101,7 +101,6 @@ def test_the_best_checkpoint_is_read_by_its_own_settings(
     np.testing.assert_allclose(predict(after), expected, rtol=1e-5, atol=1e-6)
 
 
-@pytest.mark.slow
 def test_keep_on_a_finished_run_names_no_step_that_export_would_not_use(
     train, tmp_path
 ):
@@ -110,7 +109,6 @@ def test_keep_on_a_finished_run_names_no_step_that_export_would_not_use(
     assert train().best_step is None
 
 
-@pytest.mark.slow
 def test_the_comparison_starts_again_with_another_loss(train):
     train()
     result = train(
@@ -166,7 +164,6 @@ def test_a_change_ends_a_comparison_once_a_checkpoint_has_it(tmp_path):
         assert log.evaluations
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:D063")
 def test_a_codec_may_change_where_local_replicas_are_equal(train):
     codec = "replicas.site.compression=int8"
@@ -176,7 +173,6 @@ def test_a_codec_may_change_where_local_replicas_are_equal(train):
         train(mesh=SITES, change=True)
 
 
-@pytest.mark.slow
 def test_epochs_count_examples_after_another_batch_size(train):
     assert train("train.steps=4 epochs").steps == 8  # of 16, and 32 rows are trained on
     longer = ("train.steps=10 epochs", "data.batch=32")

@@ -178,7 +178,6 @@ def test_a_run_logs_its_share_of_the_peak(tmp_path, monkeypatch):
     assert "% of peak" in told
 
 
-@pytest.mark.slow
 def test_a_run_on_text_logs_its_tokens(tmp_path):
     session = open_text(tmp_path, engine="mesh")
     record, told = read_first_record(session, tmp_path / "run")

@@ -275,7 +275,6 @@ class Normed(nnx.Module):
         return self.b(self.c(self.a(x.reshape(len(x), -1))))
 
 
-@pytest.mark.slow
 def test_statistics_go_with_the_last_fragment_that_is_exchanged(load):
     text = DIGITS + agree("consistency = local(every = 2, fragments = 2)")
     adapt = 'adapt = lora(rank = 2, base = nf4, targets = ["a"])'

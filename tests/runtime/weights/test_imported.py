@@ -62,7 +62,6 @@ def test_pretrained_overrides_the_folders_weights(tmp_path, weights, train, over
         np.testing.assert_array_equal(params[name], expected[name])
 
 
-@pytest.mark.slow
 def test_a_run_notices_other_weights_and_predicts_without_any(tmp_path, weights):
     diamond.run(make_scheme(), tmp_path / "run", root=tmp_path)
     weights["fc.weight"][-1, -1] += 1
@@ -163,7 +162,6 @@ def test_large_weights_are_hashed_again_only_once_they_change(
     assert list_model_files(tmp_path, "base") != first
 
 
-@pytest.mark.slow
 def test_pretrained_loads_each_tensor_once(tmp_path, weights, monkeypatch):
     loaded = []
     monkeypatch.setattr(slots, "release_pages", loaded.append)

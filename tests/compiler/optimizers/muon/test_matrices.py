@@ -75,7 +75,6 @@ def test_a_model_without_names_goes_by_rank():
     assert "Muon: head/kernel\n" in describe_muon(task.dims, task.abstract_params())
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:this checkpoint gave `muon`")
 def test_a_run_in_which_the_head_had_muon_goes_on(tmp_path, monkeypatch):
     text = "model mlp { width = 4; layers = 1 }\ndata digits { batch = 8 }\n" + MUON

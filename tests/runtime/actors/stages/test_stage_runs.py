@@ -26,6 +26,7 @@ def list_evaluations(run):
     return {event["step"]: event["metrics"] for event in run.select("measured")}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("settings", "num_runs"),
     [
@@ -80,6 +81,7 @@ def test_a_checkpoint_moves_between_engines_and_numbers_of_stages(train, tmp_pat
         np.testing.assert_allclose(found[name], weights, rtol=0, atol=BOUND)
 
 
+@pytest.mark.long
 def test_replicas_go_on_from_their_mean_under_another_cut(tmp_path):
     def write(blocks, steps):
         settings = REPLICAS | {"steps": steps, "optimizer": "sgd(lr = 0.1)"}

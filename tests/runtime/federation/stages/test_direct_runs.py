@@ -46,6 +46,7 @@ def listen(study, sites, monkeypatch):
     return relayed
 
 
+@pytest.mark.long
 def test_direct_broken_and_relayed_runs_end_with_the_same_bits(tmp_path, monkeypatch):
     def train(name, sites):
         (tmp_path / name).mkdir()

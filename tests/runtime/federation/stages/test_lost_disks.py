@@ -114,6 +114,7 @@ def test_lora_keeps_its_bits_although_each_site_loses_its_disk(tmp_path, monkeyp
     assert 2 <= audit["sent"]["copy"]["messages"] <= 3
 
 
+@pytest.mark.slow
 def test_with_rare_copies_all_go_back_to_an_old_one(tmp_path, monkeypatch):
     group = Group(tmp_path, monkeypatch, train=LORA, steps=10)
     group.after_copy(0, 2)

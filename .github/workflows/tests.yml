@@ -1,0 +1,75 @@
+# Each change gets the gate, on both ends of JAX's range. Once a week, all tests run.
+name: tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "17 2 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+env:
+  WORKERS: 4
+
+jobs:
+  gate:
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    name: gate on the ${{ matrix.jax }} JAX
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        # requirements.lock chooses the JAX by the version of Python.
+        include:
+          - {jax: oldest, python: "3.11", targets: check docs test test-merge test-sample test-changed}
+          - {jax: newest, python: "3.12", targets: test test-merge}
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          fetch-depth: 0 # `make test-changed` reads the history.
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - uses: astral-sh/setup-uv@v8.3.1
+      - name: Make room for PyTorch
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      - run: make ${{ matrix.targets }}
+        env:
+          SINCE: ${{ github.event.pull_request.base.sha || github.event.before }}
+      - if: matrix.jax == 'newest'
+        run: .ci/installed
+
+  everything:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    name: share ${{ matrix.share }} on Python ${{ matrix.python }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 350
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12"]
+        share: [1, 2, 3, 4, 5, 6]
+    steps:
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - uses: astral-sh/setup-uv@v8.3.1
+      - uses: mamba-org/setup-micromamba@v3
+      - name: Make room for PyTorch
+        run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
+      # Only root can install the tools, and make the networks between test hosts.
+      - name: Run a share of all tests, with this week's own seeds
+        run: >-
+          sudo --preserve-env env "PATH=$PATH" bash -c
+          'git config --global --add safe.directory "$PWD" && source .ci/tools &&
+          make test-all SEED=${{ github.run_number }}000 SHARE=${{ matrix.share }}/6'

@@ -1,0 +1,177 @@
+"""A pytest plugin: `--concerned 40` runs the 40 slow tests closest to the last change.
+
+Each slow function takes part with its first case that the gate lacks. The changed files
+take turns to choose, the latest ones most often, and each chooses its closest tests
+first. Whatever concerns the change but does not fit is printed, to be run by hand.
+"""
+
+import functools
+import inspect
+import re
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from tests.helpers.changes import Change, list_imports, read_change, to_module
+
+# These folders are too large to say what a test in them is about.
+LAYERS = {"compiler", "diamond", "dsl", "helpers", "runtime", "tests"}
+
+
+class Candidate(NamedTuple):
+    """A slow case, and the lines of its function.
+
+    Attributes:
+        is_in_gate: Whether the gate runs another case of the same function.
+    """
+
+    case: str
+    file: str
+    lines: range
+    is_in_gate: bool = False
+
+
+@functools.cache
+def _read_test(path: Path) -> tuple[str, set[str]]:
+    text = path.read_text(encoding="utf-8")
+    return text, list_imports(text)
+
+
+def measure_distance(test: str, changed: str, checkout: Path) -> int | None:
+    """Ranks a file of tests by how closely it concerns a changed file, if at all."""
+    text, imports = _read_test(checkout / test)
+    path = Path(changed)
+    if path.suffix != ".py":
+        # A name without a suffix, as in `.ci/run`, is likely an ordinary word too.
+        return 1 if (path.name if path.suffix else changed) in text else None
+    module = to_module(changed)
+    if changed.startswith("tests/"):
+        return 2 if test == changed or module in imports else None
+    # Tests of whole commands import little of what they run, so names count too.
+    words = f"_{re.sub(r'[/.]', '_', test)}"
+    folders = [name for name in path.parent.parts if name not in LAYERS]
+    has_folder = bool(folders) and f"_{folders[-1]}_" in words
+    signs = (
+        has_folder and f"_{path.stem}_" in words,
+        module in imports,
+        has_folder,
+        bool(folders) and module.rpartition(".")[0] in imports,
+        any(f"_{name}_" in words for name in folders),
+        # The tests at the top are whole runs, which any part of the product may break.
+        path.parts[0] in LAYERS and test.count("/") == 1,
+    )
+    return signs.index(True) if any(signs) else None
+
+
+def order_by_change(
+    candidates: Sequence[Candidate], changes: Mapping[str, Change], checkout: Path
+) -> list[str]:
+    """Returns the cases that concern the changed files, the closest first."""
+    # A file's first function comes before any other file's second one.
+    seen: Counter[str] = Counter()
+    places = {}
+    for each in sorted(candidates, key=lambda each: each.is_in_gate):
+        places[each] = seen[each.file]
+        seen[each.file] += 1
+    turns: dict[str, tuple[int, int]] = {}
+    for changed, change in changes.items():
+        distances = {file: measure_distance(file, changed, checkout) for file in seen}
+        ranks = {}
+        for each, place in places.items():
+            if (distance := distances[each.file]) is not None:
+                is_edited = each.file == changed and change.touches(each.lines)
+                ranks[each.case] = (not is_edited, each.is_in_gate, distance, place)
+        for number, case in enumerate(sorted(ranks, key=ranks.__getitem__), start=1):
+            # The earlier a file has changed, the longer it waits between its turns.
+            # Within one turn, the file with more changed lines chooses first.
+            turn = number * (change.age + 1), -len(change.lines)
+            turns[case] = min(turn, turns.get(case, turn))
+    return sorted(turns, key=lambda case: (turns[case], case))
+
+
+def _list_candidates(items: Iterable[Any]) -> list[Candidate]:
+    first, in_gate = {}, set()
+    for item in items:
+        function = item.nodeid.partition("[")[0]
+        if item.get_closest_marker("sample") or not item.get_closest_marker("slow"):
+            in_gate.add(function)
+        else:
+            first.setdefault(function, item)
+    candidates = []
+    for function, item in first.items():
+        source, start = inspect.getsourcelines(item.function)
+        file, lines = function.partition("::")[0], range(start, start + len(source))
+        candidates.append(Candidate(item.nodeid, file, lines, function in in_gate))
+    return candidates
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--concerned",
+        type=int,
+        metavar="COUNT",
+        help="run only so many slow tests, which concern the last change",
+    )
+    parser.addoption(
+        "--since", metavar="COMMIT", help="with --concerned, where the change begins"
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", "long: a slow test that takes minutes, which no merge runs"
+    )
+    if config.getoption("--concerned") is not None:
+        # A wrong `--since` is reported here, before any worker starts.
+        changes = read_change(config.rootpath, config.getoption("--since"))
+        config.pluginmanager.register(_Selector(changes))
+
+
+class _Selector:
+    """Selects in each worker, and prints in the process that gets their reports."""
+
+    def __init__(self, changes: Mapping[str, Change]) -> None:
+        self._changes = changes
+        self._left_out: list[str] = []
+
+    def pytest_collection_modifyitems(
+        self, config: pytest.Config, items: list[pytest.Item]
+    ) -> None:
+        order = order_by_change(_list_candidates(items), self._changes, config.rootpath)
+        barred = {
+            item.nodeid
+            for item in items
+            if item.get_closest_marker("long") or item.get_closest_marker("unsteady")
+        }
+        allowed = [case for case in order if case not in barred]
+        chosen = set(allowed[: config.getoption("--concerned")])
+        self._left_out = sorted(set(order) - chosen)
+        getattr(config, "workeroutput", {})["left_out"] = self._left_out
+        others = [item for item in items if item.nodeid not in chosen]
+        config.hook.pytest_deselected(items=others)
+        items[:] = [item for item in items if item.nodeid in chosen]
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node: Any) -> None:
+        # A worker that has crashed has no output.
+        output = getattr(node, "workeroutput", {})
+        self._left_out = output.get("left_out", self._left_out)
+
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
+        # A change of the manual, for example, may concern no slow test.
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
+            session.exitstatus = pytest.ExitCode.OK
+
+    # Failures come after this, so that a long list does not hide them.
+    @pytest.hookimpl(wrapper=True, tryfirst=True)
+    def pytest_terminal_summary(self, terminalreporter: Any) -> Any:
+        terminalreporter.line(
+            f"{len(self._changes)} files have changed, and {len(self._left_out)} slow "
+            "tests that concern them were left out"
+        )
+        for case in self._left_out:
+            terminalreporter.line(f"  {case}")
+        return (yield)
