@@ -25,22 +25,24 @@ def test_a_file_without_a_case_and_a_case_without_a_file_are_named(tmp_path):
 
 
 def test_the_sample_follows_new_lines_per_second():
-    def measure(seconds, *bounds):
-        return Measurement(seconds, set(range(*bounds)))
+    def measure(seconds, *bounds, file="/runtime/plots.py"):
+        return Measurement(seconds, {(file, line) for line in range(*bounds)})
 
     measured = {
         "mixed.py::cheap": measure(1, 10),
         "mixed.py::efficient": measure(3, 100, 200),
         "mixed.py::adds the same lines later": measure(4, 100, 200),
         "mixed.py::adds too few": measure(50, 200, 210),
+        "mixed.py::adds few of the core": measure(5, 3, file="/compiler/step.py"),
         "slow.py::adds few": measure(50, 300, 302),
         "slow.py::adds none": measure(3, 100),
         "known.py::long": measure(9, 100),
         "known.py::short": measure(3, 50),
     }
-    assert choose_sample(measured, set(range(100)), {"mixed.py"}) == {
+    assert choose_sample(measured, measure(0, 100).lines, {"mixed.py"}) == {
         "mixed.py::cheap",
         "mixed.py::efficient",
+        "mixed.py::adds few of the core",
         "slow.py::adds few",
         "known.py::short",
     }

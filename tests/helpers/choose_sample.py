@@ -10,7 +10,7 @@ those records. Files that were not measured keep their cases.
 import json
 import os
 from collections import defaultdict
-from collections.abc import Generator, Hashable, Mapping
+from collections.abc import Generator, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Any, NamedTuple
 
@@ -26,18 +26,31 @@ TIMES = ".cache/coverage/times.json"
 MIN_LINES_PER_SECOND = 5.0
 # A case that takes less joins anyway, since it checks something else of the same lines.
 CHEAP_SECONDS = 1.5
+# A fault in these folders gives wrong weights or loses work, and may show nothing else.
+# So their lines count many times, and their tests are cheap for longer.
+CORE = ("/compiler/", "/runtime/checkpoints/", "/runtime/training/")
+CORE_LINE_WEIGHT, CHEAP_CORE_SECONDS = 10, 2.5
+Line = tuple[str, int]  # a file's path, and a number
 
 
 class Measurement(NamedTuple):
     """The seconds that a slow case takes, and the lines of the source that it runs."""
 
     seconds: float
-    lines: AbstractSet[Hashable]
+    lines: AbstractSet[Line]
+
+
+def _is_core(path: str) -> bool:
+    return any(folder in path for folder in CORE)
+
+
+def _is_cheap(case: str, seconds: float) -> bool:
+    return seconds < (CHEAP_CORE_SECONDS if _is_core(get_file(case)) else CHEAP_SECONDS)
 
 
 def choose_sample(
     measured: Mapping[str, Measurement],
-    reached: AbstractSet[Hashable],
+    reached: AbstractSet[Line],
     files_in_gate: AbstractSet[str],
 ) -> set[str]:
     """Returns the cases that are worth their time, and one for each other file.
@@ -47,7 +60,7 @@ def choose_sample(
         reached: The lines that the cases which are not slow reach.
         files_in_gate: The files of tests that have a case which is not slow.
     """
-    chosen = {case for case, each in measured.items() if each.seconds < CHEAP_SECONDS}
+    chosen = {case for case, each in measured.items() if _is_cheap(case, each.seconds)}
     files = {*files_in_gate, *map(get_file, chosen)}
     reached = set(reached).union(*(measured[case].lines for case in chosen))
     new = {
@@ -56,7 +69,8 @@ def choose_sample(
 
     def rate(case: str) -> tuple[float, float]:
         seconds = measured[case].seconds
-        return len(new[case]) / seconds, -seconds
+        weights = (CORE_LINE_WEIGHT if _is_core(file) else 1 for file, _ in new[case])
+        return sum(weights) / seconds, -seconds
 
     while cases := [
         case
