@@ -72,7 +72,7 @@ NESTED = [
 ]
 
 
-@pytest.mark.fast_cases("0")
+@pytest.mark.fast_cases("0", "3")
 @pytest.mark.parametrize("scheme", NESTED, ids=range(len(NESTED)))
 def test_programs_draw_and_follow_as_the_reference_does(scheme) -> None:
     scheme = _seeded(scheme, seed=7, precision="fp64")

@@ -102,13 +102,8 @@ LAID: dict[str, tuple[Callable[[], Program], Any, set[str]]] = {
 }
 
 
-@pytest.mark.parametrize(
-    "laid",
-    [
-        pytest.param(name, marks=[pytest.mark.slow] * (place > 0))
-        for place, name in enumerate(LAID)
-    ],
-)
+@pytest.mark.fast_cases("a model of one's own", "a server of shards")
+@pytest.mark.parametrize("laid", LAID)
 def test_the_norm_is_that_of_the_whole_gradient(laid: str) -> None:
     make, batch_at, axes = LAID[laid]
     certificate = hold(make(), Own(None, None, batch_at, ()))

@@ -310,7 +310,6 @@ def test_models_of_the_language_have_such_layers(
     compare_with_reference(diamond.compile(scheme), diamond.open_data(scheme).batch_at)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "term",
     [

@@ -15,6 +15,7 @@ import pytest
 import diamond
 from diamond.compiler.step.task import BlockUse
 from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
+from diamond.runtime.checkpoints.manifest import CorruptCheckpointError
 from diamond.runtime.checkpoints.reader import wrap_io_errors
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.processes.peers import CoordinatedPeers
@@ -48,6 +49,15 @@ def content_of(folder):
         path: (path.lstat().st_mtime_ns, path.is_file() and path.read_bytes())
         for path in folder.rglob("*")
     }
+
+
+@pytest.mark.parametrize(("saved", "named"), [(10, 20), (20, 10)])
+def test_a_checkpoint_under_the_name_of_another_step_is_corrupt(
+    store, reader, saved, named
+):
+    store.save(saved, flat(1), {}).rename(store.path(named))
+    with pytest.raises(CorruptCheckpointError, match=f"holds step {saved}"):
+        reader.verify(named)
 
 
 def test_reading_changes_nothing(store, reader, warned):

@@ -108,6 +108,26 @@ def test_shards_are_joined_and_split(tmp_path, name) -> None:
         assert np.asarray(leaf).tobytes() == before[key].tobytes(), key
 
 
+def test_a_dim_that_two_axes_shard_keeps_its_order(tmp_path) -> None:
+    # A round trip would undo a wrong order, so both meshes take the next outer step.
+    (whole, data), (sharded, _) = (
+        open_at(over_site(SHARDED["nesterov"], size, size)) for size in (1, 2)
+    )
+    assert any(len(axes) == 2 for x in sharded.plan.tensors for axes in x.cuts)
+    state = whole.init(jax.random.key(0))
+    for step in range(3):
+        state, _ = whole.step(state, data.batch_at(step))
+    store = CheckpointStore(tmp_path)
+    store.save(3, state, {})
+    split = store.restore_resharded(3, sharded.abstract_state, whole.plan, sharded.plan)
+    ends = (
+        program.params(program.step(start, data.batch_at(3))[0])
+        for program, start in ((whole, state), (sharded, split))
+    )
+    for one, other in zip(*map(jax.tree.leaves, ends), strict=True):
+        np.testing.assert_allclose(one, other, atol=1e-4)
+
+
 BLOCKS = {
     "site": over_site("compression = int8(block = 8, feedback = true)", 2),
     "zero": zero(2, "zero(compression = int8(block = 8))"),

@@ -142,6 +142,8 @@ def test_a_host_that_comes_back_broken_is_lost_again(tmp_path, starts, monkeypat
     launched(tmp_path, elastic=elastic)
     assert events_of(tmp_path) == [([0, 1], [0]), ([0], [0, 1]), ([0, 1], [0])]
     assert crash_of(tmp_path)["cause"].startswith("rank 1 ended with exit code 2")
+    # The pause in which the host was taken back has cost none of the three restarts.
+    assert crash_of(tmp_path)["restarts_left"] == 2
 
 
 def test_none_is_taken_back_whose_loss_would_end_the_run(tmp_path, starts, monkeypatch):

@@ -170,6 +170,15 @@ def test_a_rate_may_stay_constant_between_warm_up_and_decay() -> None:
     np.testing.assert_allclose(got, [0, 0.5, 1, 1, 1, 0.5, 0], atol=1e-6)
 
 
+def test_a_decay_that_does_not_fit_leaves_the_warm_up_whole() -> None:
+    steps = ("warmup", 4), ("decay_steps", 4)
+    schedule = build_schedule(
+        Call("warmup_stable_decay", (("peak", 1.0), *steps)), total_steps=6
+    )
+    got = [float(schedule(step)) for step in range(5)]
+    np.testing.assert_allclose(got, [0, 0.25, 0.5, 0.75, 1], atol=1e-6)
+
+
 @pytest.mark.parametrize("name", ["warmup_cosine", "warmup_linear"])
 @pytest.mark.parametrize("steps", [2, 4])
 def test_a_short_run_is_the_beginning_of_a_warm_up(name: str, steps: int) -> None:
