@@ -39,7 +39,7 @@ MEASURE = CHECKOUT="$(CURDIR)" COVERAGE_PROCESS_START="$(CURDIR)/.ci/coverage.in
   COVERAGE_FILE="$(CURDIR)/.cache/coverage/$(1)"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 # Slow tests often wait for other processes or for a thin link, so they get one more worker.
-SLOW_PYTEST := $(BIN)/python -m pytest -n $$(($(WORKERS) + 1)) --dist worksteal
+SLOW_PYTEST := $(BIN)/python -m pytest -n $$(($(WORKERS) + 1)) --dist worksteal -rfEs
 
 TESTING := quick test test-merge test-sample test-jax test-changed sweep test-all
 .PHONY: $(TESTING) coverage durations sample
@@ -75,7 +75,7 @@ test-changed: extras
 	$(WITH_EXTRAS) $(SLOW_PYTEST) --concerned $(NUM_CONCERNED) \
 	  $(if $(SINCE),--since $(SINCE))
 
-sweep: compilers
+sweep: $(STAMP)
 	$(PYTEST) -m "sweep or hypothesis" --seed $(SEED) $(if $(COUNT),--count $(COUNT)) $(TESTS)
 
 test-all: TORCH := torch-2.14.1
@@ -138,7 +138,7 @@ $(VENV)/compilers: .ci/compilers.lock $(STAMP)
 
 # Some mirrors of the package index lack it. It is tried again the next time.
 $(VENV)/compilers/libtpu: | $(VENV)/compilers
-	@$(ADD_COMPILER) $| libtpu || \
+	@$(ADD_COMPILER) $| libtpu 2> /dev/null || \
 	  echo "warning: libtpu cannot be installed, so the tests for TPUs will skip" >&2
 
 check: $(STAMP)

@@ -115,8 +115,13 @@ def test_a_few_run_and_the_others_are_printed(commit, tmp_path):
     def run(*options):
         status, output = run_pytest(tmp_path, "concerned", "-rp", *options)
         assert status == 0, output
-        patterns = (r"^PASSED tests/a/test_(\S+)", r"^  tests/a/test_(\S+::\S+)$")
-        return [sorted(re.findall(pattern, output, re.M)) for pattern in patterns]
+        chosen, left_out = (
+            re.findall(r"^  tests/a/test_(\S+::\S+)$", text, re.M)
+            for text in output.split("slow tests left out")
+        )
+        passed = re.findall(r"^PASSED tests/a/test_(\S+)", output, re.M)
+        assert sorted(passed) == sorted(chosen)
+        return [chosen, left_out]
 
     names = ("buckets", "edited", "unrelated")
     commit(0, {f"tests/a/test_{name}.py": SLOW for name in names})
@@ -127,9 +132,9 @@ def test_a_few_run_and_the_others_are_printed(commit, tmp_path):
     ran, left_out = run("--concerned=2", "-p", "xdist", "-n", "1")
     assert ran == ["buckets.py::test_first[1]", "edited.py::test_last"]
     assert left_out == [
-        "buckets.py::test_last",
         "buckets.py::test_long",
         "edited.py::test_first[1]",
+        "buckets.py::test_last",
         "edited.py::test_long",
     ]
     ran, left_out = run("--concerned=9")

@@ -106,8 +106,8 @@ def end(process):
     ("axes", "kill_one", "kills", "steps"),
     [
         (NESTED, kill, 2, 60),
-        pytest.param(NESTED, kill, 20, 1000, marks=pytest.mark.slow),
-        pytest.param(UNDER_WAY, kill_in_its_steps, 4, 400, marks=pytest.mark.slow),
+        pytest.param(NESTED, kill, 20, 1000, marks=pytest.mark.long),
+        (UNDER_WAY, kill_in_its_steps, 4, 400),
     ],
     ids=["nested-2", "nested-20", "under_way-4"],
 )

@@ -30,7 +30,7 @@ CHEAP_SECONDS = 1.5
 # So their lines count many times, and their tests are cheap for longer.
 CORE = ("/compiler/", "/runtime/checkpoints/", "/runtime/training/")
 CORE_LINE_WEIGHT, CHEAP_CORE_SECONDS = 10, 2.5
-Line = tuple[str, int]  # a file's path, and a number
+Line = tuple[str, int]  # a file's path from the checkout, and a number
 
 
 class Measurement(NamedTuple):
@@ -154,7 +154,7 @@ def main() -> None:
         for line, cases in slow.contexts_by_lineno(file).items():
             # Most lines are reached anyway, and would only fill the memory.
             for case in cases if (file, line) not in reached else ():
-                lines[case].add((file, line))
+                lines[case].add((file.removeprefix(str(ROOT)), line))
     record = json.loads((ROOT / TIMES).read_text())
     measured = {
         case: Measurement(seconds, lines[case])

@@ -1,4 +1,4 @@
-"""A pytest plugin: `--concerned 40` runs the 40 slow tests closest to the last change.
+"""A pytest plugin: `--concerned 20` runs the 20 slow tests closest to the last change.
 
 Each slow function takes part with its first case that the gate lacks. The changed files
 take turns to choose, the latest ones most often, and each chooses its closest tests
@@ -122,7 +122,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", "long: a slow test that takes minutes, which no merge runs"
+        "markers",
+        "long: a slow test that takes about a minute or more, which no merge runs",
     )
     if config.getoption("--concerned") is not None:
         # A wrong `--since` is reported here, before any worker starts.
@@ -135,7 +136,7 @@ class _Selector:
 
     def __init__(self, changes: Mapping[str, Change]) -> None:
         self._changes = changes
-        self._left_out: list[str] = []
+        self._cases: dict[str, list[str]] = {"chosen": [], "left out": []}
 
     def pytest_collection_modifyitems(
         self, config: pytest.Config, items: list[pytest.Item]
@@ -147,9 +148,10 @@ class _Selector:
             if item.get_closest_marker("long") or item.get_closest_marker("unsteady")
         }
         allowed = [case for case in order if case not in barred]
-        chosen = set(allowed[: config.getoption("--concerned")])
-        self._left_out = sorted(set(order) - chosen)
-        getattr(config, "workeroutput", {})["left_out"] = self._left_out
+        chosen = allowed[: config.getoption("--concerned")]
+        left_out = [case for case in order if case not in chosen]
+        self._cases = {"chosen": chosen, "left out": left_out}
+        getattr(config, "workeroutput", {})["concerned"] = self._cases
         others = [item for item in items if item.nodeid not in chosen]
         config.hook.pytest_deselected(items=others)
         items[:] = [item for item in items if item.nodeid in chosen]
@@ -158,7 +160,7 @@ class _Selector:
     def pytest_testnodedown(self, node: Any) -> None:
         # A worker that has crashed has no output.
         output = getattr(node, "workeroutput", {})
-        self._left_out = output.get("left_out", self._left_out)
+        self._cases = output.get("concerned", self._cases)
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         # A change of the manual, for example, may concern no slow test.
@@ -168,10 +170,11 @@ class _Selector:
     # Failures come after this, so that a long list does not hide them.
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_terminal_summary(self, terminalreporter: Any) -> Any:
-        terminalreporter.line(
-            f"{len(self._changes)} files have changed, and {len(self._left_out)} slow "
-            "tests that concern them were left out"
-        )
-        for case in self._left_out:
-            terminalreporter.line(f"  {case}")
+        terminalreporter.line(f"changed files: {len(self._changes)}")
+        for outcome, cases in self._cases.items():
+            terminalreporter.line(
+                f"slow tests {outcome}, the closest first: {len(cases)}"
+            )
+            for case in cases:
+                terminalreporter.line(f"  {case}")
         return (yield)

@@ -17,12 +17,13 @@ def sample_of_one_axis():
 
 
 @pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "schemes",
     [
         sample_of_one_axis,
-        pytest.param(lambda: products.one_axis().accepted, marks=pytest.mark.slow),
-        pytest.param(lambda: products.two_axes().accepted, marks=pytest.mark.slow),
+        lambda: products.one_axis().accepted,
+        lambda: products.two_axes().accepted,
         lambda: products.drawn(60, seed=1),
     ],
     ids=["sample_of_one_axis", "one_axis", "two_axes", "drawn"],

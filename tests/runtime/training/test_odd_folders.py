@@ -211,7 +211,7 @@ def sign_anew(folder, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "number", [20, pytest.param(None, marks=pytest.mark.slow)], ids=str
+    "number", [20, pytest.param(None, marks=pytest.mark.long)], ids=str
 )
 def test_json_of_other_types(whole, tmp_path, in_time, number):
     cases = mutations(whole)
