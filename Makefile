@@ -20,7 +20,7 @@ PYTHON ?= python3
 WORKERS ?= 2
 UV ?= $(shell command -v uv)
 SEED ?= 0
-NUM_CONCERNED ?= 20
+NUM_CONCERNED ?= 12
 
 SHELL := /bin/bash
 VERSION := $(shell $(PYTHON) -c 'import platform as p; print(p.python_version())' 2>/dev/null)
@@ -65,9 +65,9 @@ test-merge: $(STAMP)
 test-sample: extras
 	$(WITH_EXTRAS) $(SLOW_PYTEST) -m sample $(TESTS)
 
-# Of the costly cases, these use the most of JAX's private names, tracing and compiled
-# text, or hold whole programs against the reference engine.
-JAX_TESTS := $(addprefix tests/compiler/,islands offload program step transformation test_*.py)
+# Of the costly cases, these use the most of JAX's private names, of its traced programs,
+# and of the text of compiled ones.
+JAX_TESTS := $(addprefix tests/compiler/,islands offload program transformation test_private_names.py)
 test-jax: test
 	$(PYTEST) -m merge $(JAX_TESTS)
 

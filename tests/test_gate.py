@@ -29,11 +29,11 @@ def test_the_sample_follows_new_lines_per_second():
         return Measurement(seconds, {(file, line) for line in range(*bounds)})
 
     measured = {
-        "mixed.py::cheap": measure(1, 10),
+        "mixed.py::cheap": measure(0.1, 10),
         "mixed.py::efficient": measure(3, 100, 200),
         "mixed.py::adds the same lines later": measure(4, 100, 200),
         "mixed.py::adds too few": measure(50, 200, 210),
-        "mixed.py::adds few of the core": measure(5, 3, file="/compiler/step.py"),
+        "mixed.py::adds few of the core": measure(2, 5, file="/compiler/step.py"),
         "slow.py::adds few": measure(50, 300, 302),
         "slow.py::adds none": measure(3, 100),
         "known.py::long": measure(9, 100),

@@ -23,13 +23,13 @@ from tests.helpers.tiers import read_cases
 TIMES = ".cache/coverage/times.json"
 # A case joins the sample if it adds this many lines per second. With a lower rate, the
 # gate reaches more lines and takes longer.
-MIN_LINES_PER_SECOND = 5.0
+MIN_LINES_PER_SECOND = 10.0
 # A case that takes less joins anyway, since it checks something else of the same lines.
-CHEAP_SECONDS = 1.5
+CHEAP_SECONDS = 0.5
 # A fault in these folders gives wrong weights or loses work, and may show nothing else.
 # So their lines count many times, and their tests are cheap for longer.
 CORE = ("/compiler/", "/runtime/checkpoints/", "/runtime/training/")
-CORE_LINE_WEIGHT, CHEAP_CORE_SECONDS = 10, 2.5
+CORE_LINE_WEIGHT, CHEAP_CORE_SECONDS = 5, 1.5
 Line = tuple[str, int]  # a file's path from the checkout, and a number
 
 

@@ -1,4 +1,4 @@
-"""A pytest plugin: `--concerned 20` runs the 20 slow tests closest to the last change.
+"""A pytest plugin: `--concerned 12` runs the 12 slow tests closest to the last change.
 
 Each slow function takes part with its first case that the gate lacks. The changed files
 take turns to choose, the latest ones most often, and each chooses its closest tests
