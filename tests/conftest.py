@@ -152,7 +152,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
         "unsteady: a slow test that needs a quiet machine or the internet, "
-        "which only `make test-all` runs",
+        "which `make test-changed` leaves out",
     )
 
 

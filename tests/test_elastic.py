@@ -6,12 +6,9 @@ import re
 import signal
 import subprocess
 import sys
-import time
 
 import pytest
 
-from diamond.dsl.load import load_scheme
-from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointStore
 from tests.helpers.launching import (
     children_of,
@@ -19,6 +16,8 @@ from tests.helpers.launching import (
     launch,
     same_bits,
     scheme_in,
+    state_of,
+    wait_for,
     wait_for_step,
 )
 
@@ -55,11 +54,10 @@ def ended(process, code=0):
 
 
 def wait_for_events(process, out, count):
-    path, deadline = out / "events.jsonl", time.monotonic() + 300
-    while not path.exists() or path.read_text().count("\n") < count:
-        assert process.poll() is None, process.stderr.read()
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
+    path = out / "events.jsonl"
+    assert wait_for(
+        lambda: path.exists() and path.read_text().count("\n") >= count, process
+    )
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
@@ -68,11 +66,6 @@ def on_one_host(scheme, out, steps):
     command += ["--out", str(out), "--num-processes", "1", "--resize"]
     command += ["--set", "mesh.host=1", "--set", f"train.steps={steps}"]
     subprocess.run(command, env=environment(), check=True, timeout=900)
-
-
-def state_of(scheme, out, step):
-    program = open_session(load_scheme(scheme)[0], scheme.parent).program
-    return CheckpointStore(out / "checkpoints").restore(step, program.abstract_state)
 
 
 @pytest.mark.slow

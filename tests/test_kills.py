@@ -8,10 +8,16 @@ import time
 
 import pytest
 
-from diamond.dsl.load import load_scheme
-from diamond.runtime.assembly.session import open_session
 from diamond.runtime.checkpoints import CheckpointStore
-from tests.helpers.launching import children_of, is_there, launch, same_bits, scheme_in
+from tests.helpers.launching import (
+    children_of,
+    is_there,
+    launch,
+    same_bits,
+    scheme_in,
+    state_of,
+    wait_for,
+)
 
 KILLS, HEARTBEAT, STEPS = 20, 10, 3000
 SCHEME = f"""\
@@ -26,15 +32,6 @@ replicas over site {{
 }}
 replicas over chip {{ }}
 """
-
-
-def wait_for(found, process, seconds=300):
-    """Waits until something is true, or for so long, and returns it."""
-    deadline = time.monotonic() + seconds
-    while not (value := found()) and time.monotonic() < deadline:
-        assert process.poll() is None, "the run ended too soon"
-        time.sleep(0.02)
-    return value
 
 
 def kill_one(process, out, draw, start):
@@ -71,11 +68,6 @@ def kill_one(process, out, draw, start):
     step = crash["step"] or "no step"
     print(f"start {start}: rank {rank} killed at {step}; all gone after {lived:.2f} s")
     return lived
-
-
-def state_of(scheme, out, step=STEPS):
-    program = open_session(load_scheme(scheme)[0], scheme.parent).program
-    return CheckpointStore(out / "checkpoints").restore(step, program.abstract_state)
 
 
 @pytest.mark.slow
@@ -123,4 +115,5 @@ def test_ranks_are_killed_at_random_and_the_state_is_that_of_a_calm_run(tmp_path
     calm = launch(scheme, tmp_path / "calm", "--set", "train.checkpoint=1000")
     _, errors = calm.communicate(timeout=900)
     assert calm.returncode == 0, errors
-    assert same_bits(state_of(scheme, out), state_of(scheme, tmp_path / "calm"))
+    states = (state_of(scheme, run, STEPS) for run in (out, tmp_path / "calm"))
+    assert same_bits(*states)

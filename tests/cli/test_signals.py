@@ -82,11 +82,12 @@ def wait_for(found, process):
 
 
 @pytest.mark.slow
-@pytest.mark.sweep(count=10)
+@pytest.mark.long
+@pytest.mark.sweep(count=1)
 def test_signals_at_moments_of_steps_evaluations_and_saves(scheme, tmp_path, seed):
     draw, out, saved = random.Random(seed), tmp_path / "run", 0
     often = ("--set", "train.evaluate=3", "--set", "train.checkpoint=2")
-    for _ in range(2):  # The second start resumes.
+    for _ in range(20):
         number = draw.choice([signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
         process = start("run", scheme, "--out", out, *LONG, *often, command=PLAIN)
         wait_for(lambda before=saved: last_saved(out) > before, process)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from tests.helpers.changes import Change, list_imports, read_change, to_module
+from tests.helpers.sample import get_file
 
 # These folders are too large to say what a test in them is about.
 LAYERS = {"compiler", "diamond", "dsl", "helpers", "runtime", "tests"}
@@ -103,7 +104,7 @@ def _list_candidates(items: Iterable[Any]) -> list[Candidate]:
     candidates = []
     for function, item in first.items():
         source, start = inspect.getsourcelines(item.function)
-        file, lines = function.partition("::")[0], range(start, start + len(source))
+        file, lines = get_file(function), range(start, start + len(source))
         candidates.append(Candidate(item.nodeid, file, lines, function in in_gate))
     return candidates
 

@@ -9,6 +9,10 @@ from pathlib import Path
 import jax
 import numpy as np
 
+from diamond.dsl.load import load_scheme
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.checkpoints import CheckpointStore
+
 
 def scheme_in(folder, text):
     path = folder / "tiny.diamond"
@@ -37,6 +41,11 @@ def launch(scheme, out, *options, stderr=subprocess.PIPE):
     )
 
 
+def state_of(scheme, out, step):
+    program = open_session(load_scheme(scheme)[0], scheme.parent).program
+    return CheckpointStore(out / "checkpoints").restore(step, program.abstract_state)
+
+
 def same_bits(one, other):
     pairs = zip(jax.tree.leaves(one), jax.tree.leaves(other), strict=True)
     return all(np.asarray(a).tobytes() == np.asarray(b).tobytes() for a, b in pairs)
@@ -49,6 +58,15 @@ def distance(one, other):
         np.abs(np.asarray(a, np.float64) - b).max() / max(np.abs(b).max(), 0.02)
         for a, b in pairs
     )
+
+
+def wait_for(found, process, seconds=300):
+    """Waits until something is true, or for so long, and returns it."""
+    deadline = time.monotonic() + seconds
+    while not (value := found()) and time.monotonic() < deadline:
+        assert process.poll() is None, "the run ended too soon"
+        time.sleep(0.02)
+    return value
 
 
 def wait_for_step(process, out, step):

@@ -219,10 +219,13 @@ def one_axis() -> Sorted:
     return sort(scheme_of((4,), (choice,), "fp32") for choice in choices)
 
 
+def _list_legal_choices() -> list[tuple[Any, Any, Any]]:
+    return [_choice(scheme.replicas[0]) for scheme in one_axis().accepted]
+
+
 def list_one_axis(precision: str) -> list[Scheme]:
     """Returns the legal schemes over one axis, without asking the checker again."""
-    choices = (_choice(scheme.replicas[0]) for scheme in one_axis().accepted)
-    return [scheme_of((4,), (choice,), precision) for choice in choices]
+    return [scheme_of((4,), (choice,), precision) for choice in _list_legal_choices()]
 
 
 @functools.cache
@@ -246,8 +249,8 @@ def pairwise(precision: str = "fp32") -> list[Scheme]:
     def features(choice: tuple[Any, Any, Any]) -> set[Any]:
         return combine(map(type, choice), 2) | combine(choice, 1)
 
-    legal = [_choice(scheme.replicas[0]) for scheme in one_axis().accepted]
-    return [scheme_of((4,), (choice,), precision) for choice in cover(legal, features)]
+    chosen = cover(_list_legal_choices(), features)
+    return [scheme_of((4,), (choice,), precision) for choice in chosen]
 
 
 @functools.cache
