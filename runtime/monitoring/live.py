@@ -5,35 +5,11 @@ and a site's log lacks what other sites have measured.
 """
 
 import contextlib
-from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from diamond.runtime.monitoring.group import read_group
-from diamond.runtime.storage.sites import label_sites, read_presence, write_presence
+from diamond.runtime.storage.sites import LiveFigures, label_sites, read_presence
 from diamond.runtime.training.metrics import is_number
-
-
-@dataclass(slots=True, kw_only=True)
-class LiveFigures:
-    """The latest figures of a run that is training.
-
-    Attributes:
-        step: The number of completed steps.
-        loss: The loss of a recent step, if this machine knows one.
-        evaluation: The latest held-out metrics, if there are any.
-        evaluated_step: The step of `evaluation`.
-        step_seconds: The duration of a step, once enough have been timed.
-    """
-
-    step: int = 0
-    loss: float | None = None
-    evaluation: dict[str, float | None] = field(default_factory=dict)
-    evaluated_step: int = 0
-    step_seconds: float | None = None
-
-    def publish(self, run_dir: Path) -> None:
-        """Records for `diamondc status` that a site is training, with these figures."""
-        write_presence(run_dir, figures=asdict(self))
 
 
 def read_live_figures(run_dir: Path) -> LiveFigures:

@@ -23,7 +23,7 @@ from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.comparison.journal import Journal
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.monitoring.group import GroupStatus, read_group
-from diamond.runtime.monitoring.live import LiveFigures, read_live_figures
+from diamond.runtime.monitoring.live import read_live_figures
 from diamond.runtime.privacy.promise import read_promise
 from diamond.runtime.storage import files
 from diamond.runtime.storage.bucket_paths import show_urls
@@ -39,6 +39,7 @@ from diamond.runtime.storage.run_layout import (
     RunDirectory,
 )
 from diamond.runtime.storage.sites import (
+    LiveFigures,
     has_final_model,
     lacks_model,
     list_archived_at_sites,

@@ -8,6 +8,7 @@ coordinator is waiting for, so that `diamondc status` can show it.
 
 import contextlib
 import json
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -109,6 +110,29 @@ def label_sites(run_dir: Path, *sites: int) -> str:
     """Lists sites for a message by number and name, as in "0, 1 (Oslo)"."""
     names = read_site_names(run_dir)
     return ", ".join(f"{x} ({names[x]})" if x in names else x for x in map(str, sites))
+
+
+@dataclass(slots=True, kw_only=True)
+class LiveFigures:
+    """The latest figures of a run that is training.
+
+    Attributes:
+        step: The number of completed steps.
+        loss: The loss of a recent step, if this machine knows one.
+        evaluation: The latest held-out metrics, if there are any.
+        evaluated_step: The step of `evaluation`.
+        step_seconds: The duration of a step, once enough have been timed.
+    """
+
+    step: int = 0
+    loss: float | None = None
+    evaluation: dict[str, float | None] = field(default_factory=dict)
+    evaluated_step: int = 0
+    step_seconds: float | None = None
+
+    def publish(self, run_dir: Path) -> None:
+        """Records for `diamondc status` that a site is training, with these figures."""
+        write_presence(run_dir, figures=asdict(self))
 
 
 def write_presence(run_dir: Path, **presence: Any) -> None:

@@ -21,8 +21,7 @@ from diamond.runtime.console.progress import StatusLine, format_duration
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.spec.run_spec import RunSpec
-from diamond.runtime.monitoring.live import LiveFigures
-from diamond.runtime.storage.sites import write_presence
+from diamond.runtime.storage.sites import LiveFigures, write_presence
 from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED, format_metrics
 
 # The file for `diamondc status` is written at most this often, as the device waits.
