@@ -67,7 +67,7 @@ test-sample: extras
 
 # Of the costly cases, these use the most of JAX's private names, of its traced programs,
 # and of the text of compiled ones.
-JAX_TESTS := $(addprefix tests/compiler/,islands offload program transformation test_private_names.py)
+JAX_TESTS := $(addprefix tests/compiler/,actors step/offload program transformation backend/test_private_names.py)
 test-jax: test
 	$(PYTEST) -m merge $(JAX_TESTS)
 

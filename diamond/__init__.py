@@ -44,16 +44,18 @@ if TYPE_CHECKING:
     from diamond.dsl.plugins import optimizer as optimizer
     from diamond.dsl.plugins import rule as rule
     from diamond.dsl.vocabulary import *
-    from diamond.dsl.vocabulary.hub.hugging_face import (
+    from diamond.dsl.vocabulary.external_models.hugging_face import (
         read_transformer as read_transformer,
     )
     from diamond.dsl.vocabulary.scheme import student_of as student_of
-    from diamond.runtime.data.python.user_arrays import Padded as Padded
-    from diamond.runtime.data.python.user_data import dataset as dataset
-    from diamond.runtime.models.attention import causal_attention as causal_attention
-    from diamond.runtime.monitoring.tensorboard import tensorboard as tensorboard
-    from diamond.runtime.sums.build import sums as sums
-    from diamond.runtime.training.result import TrainingResult as TrainingResult
+    from diamond.runtime.core.data.python.user_arrays import Padded as Padded
+    from diamond.runtime.core.data.python.user_data import dataset as dataset
+    from diamond.runtime.core.models.attention import (
+        causal_attention as causal_attention,
+    )
+    from diamond.runtime.core.training.result import TrainingResult as TrainingResult
+    from diamond.runtime.extensions.statistics.build import sums as sums
+    from diamond.runtime.tools.monitoring.tensorboard import tensorboard as tensorboard
     from diamond.search import sweep as sweep
     from diamond.trained import export as export
     from diamond.trained import predict as predict
@@ -73,13 +75,13 @@ _EXPORTS = {
     "dsl.diagnostics.diagnostic": ["Diagnostic", "SchemeError"],
     "dsl.plugins": ["codec", "data", "loss", "model", "optimizer", "rule"],
     "dsl.vocabulary.hardware": ["Price"],
-    "dsl.vocabulary.hub.hugging_face": ["read_transformer"],
-    "runtime.data.python.user_arrays": ["Padded"],
-    "runtime.data.python.user_data": ["dataset"],
-    "runtime.models.attention": ["causal_attention"],
-    "runtime.sums.build": ["sums"],
-    "runtime.training.result": ["TrainingResult"],
-    "runtime.monitoring.tensorboard": ["tensorboard"],
+    "dsl.vocabulary.external_models.hugging_face": ["read_transformer"],
+    "runtime.core.data.python.user_arrays": ["Padded"],
+    "runtime.core.data.python.user_data": ["dataset"],
+    "runtime.core.models.attention": ["causal_attention"],
+    "runtime.extensions.statistics.build": ["sums"],
+    "runtime.core.training.result": ["TrainingResult"],
+    "runtime.tools.monitoring.tensorboard": ["tensorboard"],
     "search": ["sweep"],
     "trained": ["export", "predict", "sample", "tabulate"],
     "dsl.vocabulary": ["Axis", "Link", "Parallel", "Policy", "Replicas", "Shard"],
@@ -134,7 +136,7 @@ def __getattr__(name: str) -> "Any":
     if name == "__all__":
         return _STAR_NAMES.split()
     if name in _MODULE_BY_NAME:
-        from diamond.runtime.system.libraries import explain_library_errors
+        from diamond.runtime.base.system.libraries import explain_library_errors
 
         with explain_library_errors():
             module = importlib.import_module(f"diamond.{_MODULE_BY_NAME[name]}")

@@ -20,7 +20,7 @@ import jax
 import optax
 from flax import nnx
 
-from diamond.compiler.compat import suspend_user_mesh
+from diamond.compiler.backend.compat import suspend_user_mesh
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.batch_tree import flatten_batch, is_readable, make_template
@@ -33,7 +33,11 @@ from diamond.dsl.vocabulary import Linear, Scheme
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.assembly.homes import (
+from diamond.runtime.assembly.methods import name_user_sums
+from diamond.runtime.assembly.models import Examples, add_imported, build_task
+from diamond.runtime.assembly.pretrained import fetch_pretrained
+from diamond.runtime.assembly.run import run_session
+from diamond.runtime.assembly.run_storage import (
     open_origin,
     open_root,
     open_to_read,
@@ -41,34 +45,30 @@ from diamond.runtime.assembly.homes import (
     read_configs_from_hub,
     to_run_path,
 )
-from diamond.runtime.assembly.methods import name_user_sums
-from diamond.runtime.assembly.models import Examples, add_imported, build_task
-from diamond.runtime.assembly.pretrained import fetch_pretrained
-from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.checkpoints.stacks import find_stacking
+from diamond.runtime.base.console.progress import NoProgress, Progress
+from diamond.runtime.base.console.progress_bar import open_progress
+from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.processes import ALONE, Peers
+from diamond.runtime.base.processes.join import find_peers
+from diamond.runtime.base.processes.launched import LAUNCHED
+from diamond.runtime.base.processes.peers import fail_together
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system.notes import pass_warnings
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
-from diamond.runtime.console.progress import NoProgress, Progress
-from diamond.runtime.console.progress_bar import open_progress
-from diamond.runtime.console.user_warnings import warn_user
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.python.user_data import infer_batch_shapes
-from diamond.runtime.data.python.user_datasets import flatten_dataset
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.checkpoints.stacks import find_stacking
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.python.user_data import infer_batch_shapes
+from diamond.runtime.core.data.python.user_datasets import flatten_dataset
+from diamond.runtime.core.tasks.lengths import convert_lengths
+from diamond.runtime.core.tasks.sums_contract import Sums
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.training.metrics import MetricsCallback
+from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.devices import keep_precision, remember_precision, resume_precision
 from diamond.runtime.failures import RunInterruptedError
-from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.processes.join import find_peers
-from diamond.runtime.processes.launched import LAUNCHED
-from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system.notes import pass_warnings
-from diamond.runtime.tasks.lengths import convert_lengths
-from diamond.runtime.tasks.sums_contract import Sums
-from diamond.runtime.tasks.user_code.user_parts import UserParts
-from diamond.runtime.training.metrics import MetricsCallback
-from diamond.runtime.training.result import TrainingResult
 
 _note_warnings = pass_warnings(lambda note: warn_user(note.message))
 

@@ -1,8 +1,8 @@
 """`diamond.compare`: trains several schemes from Python, for a table and a figure.
 
 Each scheme is written out in the language, so that its variants can override that text,
-as on the command line. `runtime/comparison/grid.py` then checks and trains them, and
-`summary.py` there makes the table that a `Comparison` shows.
+as on the command line. `runtime/tools/comparison/grid.py` then checks and trains them,
+and `summary.py` there makes the table that a `Comparison` shows.
 """
 
 import functools
@@ -21,22 +21,22 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Best, Scheme
-from diamond.runtime.assembly.homes import read_configs_from
-from diamond.runtime.comparison.curves import make_target
-from diamond.runtime.comparison.grid import Grid
-from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.comparison.measures import TUNING_SEED
-from diamond.runtime.comparison.summary import format_summary, summarize, to_json
-from diamond.runtime.comparison.trials import Trainer
-from diamond.runtime.comparison.variants import VariantLoader, list_variants
-from diamond.runtime.console.user_warnings import warn_user
-from diamond.runtime.data import Dataset
-from diamond.runtime.planning.calibration import find_machine
-from diamond.runtime.storage.files import to_local_path
-from diamond.runtime.system.extras import explain_missing_extra
-from diamond.runtime.system.notes import WarningNote
-from diamond.runtime.tasks.user_code.user_parts import UserParts
-from diamond.runtime.training.trial import prepare_trials
+from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.assembly.run_storage import read_configs_from
+from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.storage.files import to_local_path
+from diamond.runtime.base.system.extras import explain_missing_extra
+from diamond.runtime.base.system.notes import WarningNote
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.training.trial import prepare_trials
+from diamond.runtime.tools.comparison.curves import make_target
+from diamond.runtime.tools.comparison.grid import Grid
+from diamond.runtime.tools.comparison.journal import Journal
+from diamond.runtime.tools.comparison.measures import TUNING_SEED
+from diamond.runtime.tools.comparison.summary import format_summary, summarize, to_json
+from diamond.runtime.tools.comparison.trials import Trainer
+from diamond.runtime.tools.comparison.variants import VariantLoader, list_variants
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -69,7 +69,7 @@ class Comparison:
                 The default is all three after equal steps, and the time with `to`.
         """
         with explain_missing_extra("plot", "plotting requires matplotlib"):
-            from diamond.runtime.monitoring.comparison_chart import (
+            from diamond.runtime.tools.monitoring.comparison_chart import (
                 COSTS,
                 plot_comparison,
             )

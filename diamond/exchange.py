@@ -8,7 +8,7 @@ named mesh axis, so they must run inside `shard_map`.
 
 from diamond import deprecated as _deprecated
 from diamond.dsl.deprecated import import_moved as _import_moved
-from diamond.runtime.system.libraries import (
+from diamond.runtime.base.system.libraries import (
     explain_library_errors as _explain_library_errors,
 )
 

@@ -14,14 +14,14 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Best, Range, Scheme
-from diamond.runtime.data import Dataset
-from diamond.runtime.storage.files import to_local_path
-from diamond.runtime.sweeps.run import count_most_devices, open_best, run_sweep
-from diamond.runtime.sweeps.search import Options, Search, load_subject
-from diamond.runtime.sweeps.trial import Trial
-from diamond.runtime.tasks.user_code.user_parts import UserParts
-from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.trial import prepare_trials
+from diamond.runtime.base.storage.files import to_local_path
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.training.result import TrainingResult
+from diamond.runtime.core.training.trial import prepare_trials
+from diamond.runtime.tools.sweeps.run import count_most_devices, open_best, run_sweep
+from diamond.runtime.tools.sweeps.search import Options, Search, load_subject
+from diamond.runtime.tools.sweeps.trial import Trial
 
 
 class SweepResult(NamedTuple):

@@ -12,15 +12,15 @@ from typing import Any
 
 from flax import nnx
 
-from diamond.compiler.compat import suspend_user_mesh
-from diamond.runtime.assembly.homes import open_to_read
+from diamond.compiler.backend.compat import suspend_user_mesh
+from diamond.runtime.assembly.run_storage import open_to_read
+from diamond.runtime.base.storage.files import to_local_path
 from diamond.runtime.devices import keep_precision
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.predict import predict_examples
 from diamond.runtime.inference.sample import answer_messages, sample_text
 from diamond.runtime.inference.sums import MAIN_TABLE, read_findings
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.files import to_local_path
 
 
 @keep_precision()

@@ -25,7 +25,7 @@ from diamond.dsl.vocabulary import (
     Text,
     Transformer,
 )
-from diamond.dsl.vocabulary.hub.imported import Imported
+from diamond.dsl.vocabulary.external_models.imported import Imported
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.queries import members, roles

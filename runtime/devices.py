@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from diamond.dsl.vocabulary.hardware import GPU_SHARE, Device, find_accelerator
+from diamond.runtime.base.storage.program_cache import open_cache
 from diamond.runtime.failures import PeerLostError, SetupError
-from diamond.runtime.storage.program_cache import open_cache
 
 if TYPE_CHECKING:
     import jax
@@ -82,7 +82,7 @@ def has_tpu_runtime(environment: Mapping[str, str]) -> bool:
 def _will_use_tpus() -> bool:
     if not has_tpu_runtime(os.environ):
         return False
-    from diamond.compiler.compat import processes  # imports JAX, which is slow
+    from diamond.compiler.backend.compat import processes  # imports JAX, which is slow
 
     return processes.count_tpu_chips() > 0
 
@@ -105,7 +105,7 @@ def expects_accelerator() -> bool:
     """Predicts whether JAX's default backend, once it starts, will be a GPU or TPU."""
     import jax
 
-    from diamond.compiler.compat import processes
+    from diamond.compiler.backend.compat import processes
 
     if (jax.config.values["jax_platforms"] or "").startswith("cpu"):
         return False
@@ -153,7 +153,7 @@ def set_precision(precision: str, platform: str | None = None) -> None:
     """
     import jax
 
-    from diamond.compiler.compat import needs_fp32_products
+    from diamond.compiler.backend.compat import needs_fp32_products
 
     if precision == "fp64":
         jax.config.update("jax_enable_x64", True)

@@ -27,9 +27,9 @@ from tests.releases import archives
 # A plugin comes after those that it imports, whose assertions pytest rewrites.
 pytest_plugins = [
     "tests.helpers.tiers",
-    "tests.helpers.concerned",
     "tests.helpers.covers",
     "tests.helpers.sample",
+    "tests.helpers.concerned",
     "tests.helpers.choose_sample",
     "tests.helpers.shares",
     "tests.helpers.skips",

@@ -18,7 +18,7 @@ import pytest
 
 import diamond
 from benchmarks.buckets.store import KEY, SECRET, open_store
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.core.checkpoints import CheckpointReader
 from tests.helpers import stages
 from tests.helpers.launching import environment
 from tests.helpers.machines import PORT, needs_network, read_losses
@@ -358,7 +358,7 @@ def test_a_live_run_has_its_log_in_pieces_and_any_clock_sees_it_train(lab):
 def test_keys_that_are_replaced_in_their_file_are_read(lab):
     script = f"""if True:
         from pathlib import Path
-        from diamond.runtime.buckets.bucket import Bucket
+        from diamond.runtime.extensions.buckets.bucket import Bucket
         text = "[default]\\naws_access_key_id = {KEY}\\naws_secret_access_key = %s"
         Path("keys").write_text(text % "revoked")
         bucket = Bucket(Path("s3/lab/renewed"))

@@ -97,10 +97,14 @@ def test_a_small_late_change_goes_before_large_earlier_ones(tmp_path):
 @pytest.mark.parametrize(
     ("test", "text", "distance"),
     [
-        ("tests/runtime/buckets/test_lease.py", "", 0),
-        ("tests/test_a.py", "from diamond.runtime.buckets import (\n  lease,\n)", 1),
+        ("tests/runtime/extensions/buckets/test_lease.py", "", 0),
+        (
+            "tests/test_a.py",
+            "from diamond.runtime.extensions.buckets import (\n  lease,\n)",
+            1,
+        ),
         ("tests/test_buckets.py", "", 2),
-        ("tests/test_a.py", "from diamond.runtime.buckets import Bucket", 3),
+        ("tests/test_a.py", "from diamond.runtime.extensions.buckets import Bucket", 3),
         ("tests/test_a.py", "", 5),
         ("tests/runtime/test_lease.py", "from diamond.runtime import homes", None),
     ],
@@ -108,7 +112,10 @@ def test_a_small_late_change_goes_before_large_earlier_ones(tmp_path):
 def test_names_and_imports_say_what_a_test_concerns(tmp_path, test, text, distance):
     (tmp_path / test).parent.mkdir(parents=True)
     (tmp_path / test).write_text(text)
-    assert measure_distance(test, "runtime/buckets/lease.py", tmp_path) == distance
+    assert (
+        measure_distance(test, "runtime/extensions/buckets/lease.py", tmp_path)
+        == distance
+    )
 
 
 def test_a_few_run_and_the_others_are_printed(commit, tmp_path):
@@ -128,7 +135,13 @@ def test_a_few_run_and_the_others_are_printed(commit, tmp_path):
     commit(10, {"notes.md": "text\n"})
     assert run("--concerned=5") == [[], []]
     edited = SLOW.replace("as before", "edited")
-    commit(20, {"runtime/buckets/lease.py": "new\n", "tests/a/test_edited.py": edited})
+    commit(
+        20,
+        {
+            "runtime/extensions/buckets/lease.py": "new\n",
+            "tests/a/test_edited.py": edited,
+        },
+    )
     ran, left_out = run("--concerned=2", "-p", "xdist", "-n", "1")
     assert ran == ["buckets.py::test_first[1]", "edited.py::test_last"]
     assert left_out == [

@@ -11,16 +11,16 @@ import pytest
 import diamond
 from diamond.dsl.diagnostics.source import Source
 from diamond.runtime.assembly.session import _check_same_code
-from diamond.runtime.checkpoints import identity
-from diamond.runtime.comparison.curves import Target
-from diamond.runtime.comparison.identity import TrainingIdentity, hash_plugins
-from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.comparison.names import name_training
-from diamond.runtime.comparison.trials import Trainer
+from diamond.runtime.core.checkpoints import identity
 from diamond.runtime.failures import SetupError
-from diamond.runtime.sweeps.search import Options, Search, load_subject
+from diamond.runtime.tools.comparison.curves import Target
+from diamond.runtime.tools.comparison.identity import TrainingIdentity, hash_plugins
+from diamond.runtime.tools.comparison.journal import Journal
+from diamond.runtime.tools.comparison.names import name_training
+from diamond.runtime.tools.comparison.trials import Trainer
+from diamond.runtime.tools.sweeps.search import Options, Search, load_subject
 from tests.helpers.own_optimizer import register_optimizer
-from tests.runtime.tasks.test_code_digests import digest
+from tests.runtime.core.tasks.test_code_digests import digest
 
 TEXT = "model mlp { width = 4; layers = 0 }\ndata digits { batch = 8 }\n"
 

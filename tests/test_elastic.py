@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints import CheckpointStore
 from tests.helpers.launching import (
     children_of,
     environment,

@@ -10,10 +10,10 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.core.checkpoints import CheckpointStore
+from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.failures import SetupError
-from diamond.runtime.training.result import TrainingResult
 from tests.test_resume import arrays
 
 STOP, STEPS = 3, 6

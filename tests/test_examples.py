@@ -19,8 +19,8 @@ from PIL import Image
 
 import diamond
 from diamond.runtime.cli.command import diamondc
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.comparison import follow, follow_copies, is_unrounded, shadow
 from tests.helpers.conversion import Pair
 

@@ -13,7 +13,7 @@ from sklearn.datasets import load_digits
 from tensorboard.backend.event_processing import event_accumulator
 
 import diamond
-from diamond.runtime.weights.safetensors import read_tensors
+from diamond.runtime.base.weights.safetensors import read_tensors
 
 MOST_LINES = 40
 # Each example, and its functions that show another way to do the same.

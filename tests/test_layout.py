@@ -5,6 +5,7 @@ import functools
 import re
 import subprocess
 import sys
+from collections import defaultdict
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -15,102 +16,45 @@ from diamond.dsl.vocabulary.registry import FAMILIES
 
 ROOT = Path(__file__).parent.parent
 ORDER = ("grammar", "dsl", "compiler", "runtime")
-# These stand on the core, which ends with `training`. `assembly` puts them together.
-APPLICATIONS = ("buckets", "hub", "tables", "sums", "policy", "privacy")
-# The folders and files inside each, from the ground up: one may import those before it.
-ROOMS = {
+# The layers of each folder, from the ground up. An entry may import from its own layer
+# and from those before it.
+LAYERS = {
     "dsl": (
-        "records",
-        "deprecated",
-        "diagnostics",
-        "vocabulary",
-        "needs",
-        "support_table",
-        "support",
-        "syntax",
-        "legality",
-        "presets",
-        "check",
-        "emit",
-        "plugins",
-        "cite",
-        "override_paths",
-        "overrides",
-        "domains",
-        "load",
-        "holes",
+        "records deprecated diagnostics",
+        "vocabulary needs support_table support",
+        "syntax legality presets check",
+        "emit plugins cite override_paths overrides domains load holes",
     ),
     "compiler": (
-        "device_grid",
-        "cores",
-        "processor",
-        "row_products",
-        "convolutions",
-        "compat",
-        "fused_update",
-        "collector",
-        "deprecated",
-        "random_bits",
+        "backend deprecated",
         "plan",
         "exchange",
-        "parallelism",
-        "optimizers",
-        "transformation",
+        "parallelism optimizers transformation",
         "step",
-        "offload",
-        "passes",
-        "cost",
+        "passes cost",
         "program",
-        "islands",
+        "actors",
     ),
     "runtime": (
-        "deprecated",
-        "failures",
-        "system",
-        "storage",
-        "console",
-        "data",
-        "models",
-        "reference",
-        "tasks",
-        "devices",
-        "targets",
-        "processes",
-        "homes",
-        "checkpoints",
-        "weights",
-        "supervisor",
-        "training",
-        *APPLICATIONS,
-        "assembly",
-        "comparison",
-        "monitoring",
-        "planning",
-        "doctor",
-        "sweeps",
-        "inference",
+        "base deprecated failures devices",
+        "core",
+        "extensions",
+        "assembly inference",
         "actors",
         "federation",
-        "reports",
-        "editor",
+        "tools",
         "cli",
     ),
     "runtime/federation": (
         "network",
-        "messages",
-        "spec",
-        "state",
-        "base_model",
-        "replicas",
-        "stages",
-        "generation",
-        "disclosure",
-        "copies",
-        "decoding",
+        "messages spec state base_model",
+        "replicas stages generation disclosure copies decoding",
         "site",
         "coordinator",
     ),
 }
+# The packages in these folders have no stated order, but must not form a circle.
+GROUPS = ("compiler/backend", "runtime/core", "runtime/extensions", "runtime/tools")
 HEAVY = {"jax", "jaxlib", "numpy", "flax", "optax", "orbax", "rich", "sklearn"}
 
 
@@ -159,20 +103,42 @@ def test_no_arrow_points_back(name):
         assert not strange, path
 
 
-@pytest.mark.parametrize("name", ROOMS)
-def test_no_arrow_points_back_inside_a_folder(name):
-    order = ROOMS[name]
-    # A folder that has moved may leave its bytecode behind, and is no room.
-    paths = (x for x in (ROOT / name).rglob("*.*") if x.suffix != ".pyc")
-    rooms = {Path(path.relative_to(ROOT / name).parts[0]).stem for path in paths}
-    assert {room for room in rooms if room[0] != "_"} == set(order)
-    for path in (ROOT / name).rglob("*.py"):
-        room = path.relative_to(ROOT / name).parts[0].removesuffix(".py")
-        allowed = order[: order.index(room) + 1] if room in order else order
-        for module in modules_of(path):
-            inside = module.removeprefix(f"diamond.{name.replace('/', '.')}.")
-            if inside != module:
-                assert inside.split(".")[0] in allowed, f"{path} imports {module}"
+def map_entries(*folders):
+    """Returns the entries of some folders, each with the others that it imports."""
+
+    def name_entry(module):
+        path = module.removeprefix("diamond.").replace(".", "/")
+        inside = (x for x in folders if f"{path}/".startswith(f"{x}/") and path != x)
+        folder = max(inside, key=len, default=None)
+        return folder and path.removeprefix(f"{folder}/").partition("/")[0]
+
+    graph = defaultdict(set)
+    for path in (path for folder in folders for path in (ROOT / folder).rglob("*.py")):
+        if entry := name_entry(_module_of(path)):
+            graph[entry] |= set(map(name_entry, modules_of(path))) - {entry, None}
+    return graph
+
+
+@pytest.mark.parametrize("folder", LAYERS)
+def test_no_arrow_points_back_inside_a_folder(folder):
+    levels = {x: i for i, row in enumerate(LAYERS[folder]) for x in row.split()}
+    graph = map_entries(folder)
+    # The presets are written in the language.
+    assert graph.keys() == levels.keys() - {"presets"}
+    for entry, imported in graph.items():
+        assert not {x for x in imported if levels[x] > levels[entry]}, entry
+
+
+@pytest.mark.parametrize(
+    "folders",
+    # Two modules of the runtime's lowest layer stand outside its folder.
+    [*([x] for x in (*LAYERS, *GROUPS) if x != "runtime"), ["runtime", "runtime/base"]],
+    ids=lambda folders: folders[-1],
+)
+def test_no_packages_import_each_other_in_a_circle(folders):
+    graph = map_entries(*folders)
+    assert any(graph.values())
+    tuple(TopologicalSorter(graph).static_order())
 
 
 def test_no_files_import_each_other_in_a_circle():
@@ -180,9 +146,9 @@ def test_no_files_import_each_other_in_a_circle():
     names = {"diamond." + _module_of(path): path for path in files}
     graph = {name: modules_of(path) & set(names) for name, path in names.items()}
     # Imports are found both by name and out of a folder.
-    assert graph["diamond.runtime.storage.event_log"] >= {
-        "diamond.runtime.storage.run_layout",
-        "diamond.runtime.storage.files",
+    assert graph["diamond.runtime.base.storage.event_log"] >= {
+        "diamond.runtime.base.storage.run_layout",
+        "diamond.runtime.base.storage.files",
     }
     tuple(TopologicalSorter(graph).static_order())
 
@@ -192,14 +158,12 @@ def _module_of(path):
     return ".".join(part for part in parts if part != "__init__")
 
 
-def test_the_actors_name_no_application():
-    for path in (ROOT / "runtime" / "actors").rglob("*.py"):
-        rooms = {module.split(".")[2] for module in modules_of(path)}
-        assert rooms.isdisjoint(APPLICATIONS), path
+def test_the_actors_name_no_extension():
+    assert "extensions" not in map_entries("runtime")["actors"]
 
 
-def test_the_digits_train_without_any_application(tmp_path):
-    hidden = [f"diamond.runtime.{name}" for name in (*APPLICATIONS, "federation")]
+def test_the_digits_train_without_any_extension(tmp_path):
+    hidden = [f"diamond.runtime.{name}" for name in ("extensions", "federation")]
     program = f"""
 import sys
 sys.modules.update(dict.fromkeys({hidden}))
@@ -225,7 +189,7 @@ def test_only_one_file_names_the_private_modules_of_jax():
         for path in (*files, *(ROOT / "diamond").glob("*.py"))
         if private.search(path.read_text())
     ]
-    assert found == [ROOT / "compiler/compat/private.py"]
+    assert found == [ROOT / "compiler/backend/compat/private.py"]
 
 
 def test_a_warning_has_a_level_and_not_only_a_word():

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from diamond.runtime.actors.journal import read_events
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from tests.helpers.launching import environment, is_there, scheme_in
 
 DIAMONDC = [sys.executable, "-m", "diamond.runtime.cli"]

@@ -34,7 +34,7 @@ STAGES = {
     "devices": "jax.devices",
     "connection": "jax.stages.Compiled.__call__",
     "compilation": "jax.stages.Lowered.compile",
-    "checkpoint": "diamond.runtime.checkpoints.orbax_writer.start_write",
+    "checkpoint": "diamond.runtime.core.checkpoints.orbax_writer.start_write",
     "shutdown": "jax._src.distributed.shutdown",
 }
 

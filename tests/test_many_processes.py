@@ -17,8 +17,8 @@ from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_scheme, load_text
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.core.checkpoints import CheckpointStore
 from tests.helpers.launching import (
     children_of,
     distance,
@@ -309,7 +309,7 @@ def test_a_run_that_stops_being_finite_is_not_tried_again(tmp_path):
 # Plugins that fill the disk for one process, while the other goes on training.
 FULL_DISKS = {
     "manifest": """\
-from diamond.runtime.checkpoints import manifest
+from diamond.runtime.core.checkpoints import manifest
 
 def fail(directory):  # Only process 0 calls this.
     raise OSError(28, "No space left on device")
@@ -397,7 +397,7 @@ def test_hosts_with_other_data_are_refused_before_the_first_step(tmp_path):
 # busy machine, tiny steps outrun the reader, so here each step waits for it.
 READING_AHEAD = """
 import runpy, time
-from diamond.runtime.data.prefetch import DEFAULT_DEPTH, Prefetcher
+from diamond.runtime.core.data.prefetch import DEFAULT_DEPTH, Prefetcher
 def read(self, original=Prefetcher._read):
     for batch in original(self):
         while not self.error and self._items.qsize() < DEFAULT_DEPTH:
@@ -434,8 +434,8 @@ import sys
 from pathlib import Path
 import jax
 from diamond.dsl.load import load_scheme
-from diamond.runtime.processes.cluster import Cluster
-from diamond.runtime.processes.join import join_cluster
+from diamond.runtime.base.processes.cluster import Cluster
+from diamond.runtime.base.processes.join import join_cluster
 from diamond.runtime.assembly.session import open_session
 cluster = Cluster("options", sys.argv[2], 2, int(sys.argv[3]))
 peers = join_cluster(cluster, heartbeat_timeout=30, interface="lo")

@@ -12,8 +12,8 @@ import pytest
 from diamond.dsl.load import load_scheme
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.core.checkpoints import CheckpointStore
 from tests.helpers.launching import distance, environment, scheme_in, wait_for_step
 
 STEPS = 12

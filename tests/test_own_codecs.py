@@ -17,14 +17,18 @@ from diamond.compiler.parallelism.stages.messages import decode_message, encode_
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly.session import open_joined_session, open_session
-from diamond.runtime.comparison.curves import has_seeded_exchanges
-from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.reference import ReferenceEngine, noise
-from diamond.runtime.tasks.user_code.digests import Likeness, compare_code, digest_code
-from diamond.runtime.tasks.user_code.user_codec import (
+from diamond.runtime.core.reference import ReferenceEngine, noise
+from diamond.runtime.core.tasks.user_code.digests import (
+    Likeness,
+    compare_code,
+    digest_code,
+)
+from diamond.runtime.core.tasks.user_code.user_codec import (
     describe_own_codecs,
     list_codec_code,
 )
+from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.tools.comparison.curves import has_seeded_exchanges
 
 CODECS = Path(__file__).parents[1] / "examples/methods/diamond_methods/codecs.py"
 MLP = "model mlp { width = 9; layers = 1 }\ndata digits { batch = 12 }"

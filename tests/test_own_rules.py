@@ -16,13 +16,17 @@ from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.optax.objects import TRANSFORMATIONS
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.comparison.curves import has_seeded_exchanges
+from diamond.runtime.core.checkpoints.leaves import name_leaves
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.user_code.digests import (
+    Likeness,
+    compare_code,
+    digest_code,
+)
+from diamond.runtime.core.tasks.user_code.own_rules import list_rule_code
+from diamond.runtime.core.training.saving.start import _check_outer_schedules
 from diamond.runtime.failures import SetupError
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.user_code.digests import Likeness, compare_code, digest_code
-from diamond.runtime.tasks.user_code.own_rules import list_rule_code
-from diamond.runtime.training.saving.start import _check_outer_schedules
+from diamond.runtime.tools.comparison.curves import has_seeded_exchanges
 from tests.helpers import islands, stages
 from tests.helpers.islands import fp64  # noqa: F401
 from tests.helpers.own_rules import own_rules  # noqa: F401

@@ -15,15 +15,15 @@ from flax import nnx
 import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointReader
 from diamond.runtime.cli.result import print_result
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.tasks.task import make_task
+from diamond.runtime.core.training.lineage import trace_schedule
+from diamond.runtime.core.training.metrics import read_records
+from diamond.runtime.core.training.saving.saved_weights import read_weights
+from diamond.runtime.core.training.stack import open_engine
 from diamond.runtime.failures import Failure, RunError
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.tasks.task import make_task
-from diamond.runtime.training.lineage import trace_schedule
-from diamond.runtime.training.metrics import read_records
-from diamond.runtime.training.saving.saved_weights import read_weights
-from diamond.runtime.training.stack import open_engine
 from tests.test_resume import arrays
 
 RATE = "train.optimizer.lr"

@@ -15,7 +15,7 @@ import pytest
 from diamond.compiler.optimizers.build import build_optimizer
 from diamond.compiler.step.task import Task
 from diamond.dsl.load import load_text
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.programs import program_of
 from tests.helpers.own_rules import PACKAGE, own_rules  # noqa: F401
 from tests.helpers.schemes import examples_of, tiny_batch

@@ -27,7 +27,7 @@ def test_a_file_is_about_what_it_imports(module, about):
 
 def test_the_layout_is_about_everything():
     assert is_about(TESTS / "test_layout.py", frozenset())
-    assert not is_about(TESTS / "runtime" / "processes" / "test_layout.py", frozenset())
+    assert not is_about(TESTS / "runtime/base/processes/test_layout.py", frozenset())
 
 
 ENDLESS = """

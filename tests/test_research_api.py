@@ -12,9 +12,9 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.runtime.comparison import trials
+from diamond.runtime.core.training.trial import Outcome
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.training.trial import Outcome
+from diamond.runtime.tools.comparison import trials
 
 WORKERS = """
 train { optimizer = sgd(lr = 0.1); steps = 5 }

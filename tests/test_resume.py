@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from orbax.checkpoint.experimental import v1 as ocp
 
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.checkpoints.manifest import read_manifest
+from diamond.runtime.core.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints.manifest import read_manifest
 
 SCHEME = """\
 scheme tiny

@@ -16,9 +16,9 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.checkpoints.leaves import from_arrays, name_leaves
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.core.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints.leaves import from_arrays, name_leaves
 from tests.test_resume import arrays
 
 STOP, STEPS = 7, 13

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from sklearn.metrics import f1_score, r2_score
 
-from diamond.runtime.data.sampling import split_held_out
+from diamond.runtime.core.data.sampling import split_held_out
 from tests.helpers.launching import launch
 
 pytestmark = pytest.mark.slow

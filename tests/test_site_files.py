@@ -13,7 +13,7 @@ from flax import nnx
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.data import DataError
+from diamond.runtime.core.data import DataError
 from tests.helpers.launching import distance, environment, same_bits
 from tests.helpers.machines import on_own_machine
 

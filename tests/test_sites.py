@@ -9,7 +9,7 @@ from flax import nnx
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 
 TEXT = """
 scheme sites

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.common.network import links
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints import CheckpointStore
 from tests.helpers.launching import environment, scheme_in
 from tests.helpers.machines import needs_network, read_losses, train_alone
 

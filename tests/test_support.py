@@ -26,11 +26,11 @@ from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.cli.plugin import import_plugins
+from diamond.runtime.core.training.options import check_options
+from diamond.runtime.extensions.policy.enforcement import check_enforceable
 from diamond.runtime.failures import Failure, InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.serving import choose_serving
 from diamond.runtime.federation.spec.check import check_site_scheme
-from diamond.runtime.policy.enforcement import check_enforceable
-from diamond.runtime.training.options import check_options
 from tests.helpers.deep_graphs import make_model, write_deep_model
 from tests.helpers.schemes import write_corpus
 from tests.helpers.studies import Consortium, _locked, write_table
@@ -185,13 +185,13 @@ ARGUMENTS = {
 # These modules raise errors that name an engine, and yet are no cells of the table.
 OTHER_REFUSALS = {
     # These depend on what tracing finds in the user's model.
-    "compiler/islands/stages/cut.py": 1,
-    "compiler/islands/step_halves.py": 1,
-    "runtime/tasks/user_code/user_metrics.py": 1,
+    "compiler/actors/stages/cut.py": 1,
+    "compiler/actors/step_halves.py": 1,
+    "runtime/core/tasks/user_code/user_metrics.py": 1,
     # This one depends on what a stored run contains.
-    "runtime/training/engine.py": 1,
+    "runtime/core/training/engine.py": 1,
     # This one says that a scheme has nothing to search.
-    "runtime/sweeps/search.py": 1,
+    "runtime/tools/sweeps/search.py": 1,
 }
 PLUGIN = """
 import diamond
@@ -621,7 +621,7 @@ def test_what_works_trains_resumes_and_has_a_status(call, monkeypatch, need, run
 @pytest.mark.parametrize("runner", [x for x in RUNNERS if not x.endswith("stages")])
 def test_a_pytorch_module_has_the_row_of_an_imported_model(call, monkeypatch, runner):
     pytest.importorskip("torch", reason="needs torch")
-    from diamond.runtime.hub.graphs import tracing
+    from diamond.runtime.extensions.external_models.graphs import tracing
 
     # The sites are threads here, and PyTorch cannot trace in two threads at once.
     monkeypatch.setattr(tracing, "trace", _locked(tracing.trace, threading.RLock()))

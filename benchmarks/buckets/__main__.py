@@ -19,7 +19,7 @@ from typing import NamedTuple
 from benchmarks.buckets import sync
 from benchmarks.buckets.store import open_store
 from benchmarks.common.interleave import Ratio, summarize
-from diamond.runtime.storage.bucket_paths import PIECE_BYTES
+from diamond.runtime.base.storage.bucket_paths import PIECE_BYTES
 
 BOUND, NUM_ARRAYS = 1.5, 16
 
@@ -53,9 +53,9 @@ class Contest:
 
     def save(self, place: str) -> Save:
         """Saves the state in a new run below `place`."""
-        from diamond.runtime.assembly.homes import to_run_path
-        from diamond.runtime.checkpoints import CheckpointStore
-        from diamond.runtime.training.saving.run_directory import open_run
+        from diamond.runtime.assembly.run_storage import to_run_path
+        from diamond.runtime.core.checkpoints import CheckpointStore
+        from diamond.runtime.core.training.saving.run_directory import open_run
 
         out = to_run_path(f"{place}/{next(self._numbers)}")
         with open_run(out, "large") as run:

@@ -66,7 +66,7 @@ def open_corpus(name: str):
 def measure_start(share_done: float) -> dict:
     """Reads all that a run may before its first step ends, from a part of an epoch."""
     before, start = count_received(), time.perf_counter()
-    from diamond.runtime.data.prefetch import DEFAULT_DEPTH
+    from diamond.runtime.core.data.prefetch import DEFAULT_DEPTH
 
     data = open_corpus("large")
     data.held_out()

@@ -9,7 +9,7 @@ import time
 import numpy as np
 
 import diamond
-from diamond.runtime.data.corpus.default_text import read_standard_library
+from diamond.runtime.core.data.corpus.default_text import read_standard_library
 from diamond.runtime.devices import LOCAL_DEVICES_ENV
 
 CONTEXT = 16

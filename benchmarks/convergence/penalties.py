@@ -3,9 +3,10 @@
     python -m benchmarks.convergence.penalties [--minutes 30]
 
 Each trial trains a tiny model with one exchange until it has the held-out loss that
-synchronous training has at the end of its run; see `runtime/planning/step_ratio.py`.
-Trials that `runtime/planning/penalties.json` already has are skipped, so delete that
-file to start anew. All first seeds come before any second one.
+synchronous training has at the end of its run; see
+`runtime/tools/autoconfig/step_ratio.py`. Trials that
+`runtime/tools/autoconfig/penalties.json` already has are skipped, so delete that file
+to start anew. All first seeds come before any second one.
 """
 
 import argparse
@@ -18,15 +19,15 @@ from functools import cache
 from benchmarks.common.paths import ROOT
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.planning.step_ratio import (
+from diamond.runtime.base.storage.files import open_atomic
+from diamond.runtime.tools.autoconfig.step_ratio import (
     Goal,
     find_goal,
     make_baseline,
     measure_ratio,
 )
-from diamond.runtime.storage.files import open_atomic
 
-PATH = ROOT / "runtime" / "planning" / "penalties.json"
+PATH = ROOT / "runtime/tools/autoconfig/penalties.json"
 TEXT = """
 model transformer {{ layers = 2; width = 32; heads = 2; context = 32; mlp = gelu }}
 data text {{ batch = {batch} }}

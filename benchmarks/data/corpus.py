@@ -21,7 +21,7 @@ import tokenizers
 
 import diamond
 from benchmarks.common.interleave import compared
-from diamond.runtime.data.corpus.default_text import read_standard_library
+from diamond.runtime.core.data.corpus.default_text import read_standard_library
 
 DOCUMENT_CHARACTERS, CONTEXT, BATCH = 4000, 2048, 64
 MEGABYTE = 10**6

@@ -19,8 +19,8 @@ import pyarrow.csv
 from benchmarks.common.interleave import compared
 from diamond.dsl.vocabulary import MeanSquaredError, Table
 from diamond.runtime.assembly.sources import open_data
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.storage.caches.rule import CACHE_DIR
+from diamond.runtime.base.storage.caches.rule import CACHE_DIR
+from diamond.runtime.core.data.options import ReadOptions
 
 
 def write_table(path: Path, num_rows: int, *, is_quoted: bool) -> None:

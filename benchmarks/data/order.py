@@ -7,8 +7,8 @@ on that in seconds, the text is synthetic, and the model is a table of bigrams.
 
 import numpy as np
 
-from diamond.runtime.data.corpus.order import Mixture
-from diamond.runtime.data.corpus.stream import Stream
+from diamond.runtime.core.data.corpus.order import Mixture
+from diamond.runtime.core.data.corpus.stream import Stream
 
 NUM_TOKENS, CONTEXT, BATCH = 2**28, 1024, 64
 VOCABULARY, NUM_CHOICES, TOPIC_WORDS = 256, 16, 32

@@ -25,8 +25,8 @@ import pyarrow.parquet as pq
 from benchmarks.common.interleave import compared
 from diamond.dsl.vocabulary import MeanSquaredError, Table
 from diamond.runtime.assembly.sources import open_data
-from diamond.runtime.data import Dataset, Prefetcher
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.core.data import Dataset, Prefetcher
+from diamond.runtime.core.data.options import ReadOptions
 
 COLUMNS, ROWS_PER_GROUP, ROWS_PER_FILE, NUM_FILES = 20, 50_000, 1_000_000, 12
 TERM = Table(files="*.parquet", target="y", batch=1024)

@@ -20,8 +20,8 @@ import numpy as np
 
 from benchmarks.large_models.import_memory import write_download
 from benchmarks.large_models.random_llama import INDEX
-from diamond.runtime.hub.imported import download, importing
-from diamond.runtime.hub.imported.comparison import Comparison
+from diamond.runtime.extensions.external_models.imported import download, importing
+from diamond.runtime.extensions.external_models.imported.comparison import Comparison
 
 NUM_MEASURED = 4
 NUM_BLOCKS = 64

@@ -16,7 +16,9 @@ from flax.traverse_util import flatten_dict
 import diamond
 from benchmarks.fine_tuning import job
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.hub.pretrained.hugging_face import write_adapter
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    write_adapter,
+)
 
 # The optimizer has TRL's defaults.
 SCHEME = f"""

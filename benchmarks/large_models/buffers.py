@@ -18,9 +18,9 @@ from jax.interpreters.mlir import ir, make_ir_context
 from jax.sharding import Mesh
 from jaxlib.xla_client import DeviceList
 
-from diamond.compiler.compat import get_compiler_options, make_mesh
-from diamond.compiler.compat.lowering import lower_traced
-from diamond.runtime.targets import describe_devices
+from diamond.compiler.backend.compat import get_compiler_options, make_mesh
+from diamond.compiler.backend.compat.lowering import lower_traced
+from diamond.runtime.base.targets import describe_devices
 
 CARD = "rtx4090"
 _PROGRAM = "program.mlir"

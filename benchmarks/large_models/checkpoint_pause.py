@@ -13,7 +13,7 @@ from pathlib import Path
 import jax
 import numpy as np
 
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints import CheckpointStore
 
 RANK = 16
 NUM_BLOCKS = 27

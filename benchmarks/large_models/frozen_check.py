@@ -18,8 +18,8 @@ import diamond
 from benchmarks.large_models import random_llama
 from diamond.dsl.vocabulary.hardware import Device
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.processes import frozen_check
-from diamond.runtime.targets import describe_devices
+from diamond.runtime.base.processes import frozen_check
+from diamond.runtime.base.targets import describe_devices
 
 NUM_TOKENS = 256
 NUM_PAIRS = 3

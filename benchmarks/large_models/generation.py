@@ -28,17 +28,17 @@ from benchmarks.large_models.small_cards import (
     make_config,
     write_stages,
 )
-from diamond.compiler.islands.stages.program import plan_stage
+from diamond.compiler.actors.stages.program import plan_stage
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.program.peak_memory import count_state_bytes
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.runtime import targets
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.session import open_joined_session
+from diamond.runtime.base import targets
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.federation.generation.stages import open_stage_decoder
 from diamond.runtime.inference.decoders import CHUNK_TOKENS
-from diamond.runtime.storage.run_layout import RunDirectory
 
 DEVICE = "rtx4090"
 LATENCY_SECONDS = 0.03

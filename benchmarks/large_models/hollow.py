@@ -93,7 +93,7 @@ def write_download(folder: Path, settings: dict[str, Any]) -> None:
 
 def import_hollow(root: Path, settings: dict[str, Any], length: int) -> None:
     """Writes `download/`, its import `base/` and `chats.jsonl` into a new folder."""
-    from diamond.runtime.hub.imported import (
+    from diamond.runtime.extensions.external_models.imported import (
         download,
         importing,
         library_models,

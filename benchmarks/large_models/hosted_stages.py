@@ -19,8 +19,8 @@ import diamond
 from benchmarks.common.paths import ROOT
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.runtime.assembly.stages import StageReport, report_stages
-from diamond.runtime.planning.calibration import find_machine
+from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.assembly.estimates.stages import StageReport, report_stages
 
 EXAMPLE = ROOT / "examples/planning/hosted_stages.diamond"
 MICROBATCHES = "parallelism.site.microbatches=64"

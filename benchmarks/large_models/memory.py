@@ -15,8 +15,8 @@ import diamond
 from diamond.compiler.program.footprints import HeldOut
 from diamond.compiler.program.peak_memory import describe_peaks
 from diamond.dsl.load import load_text
-from diamond.runtime import targets
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.base import targets
+from diamond.runtime.core.tasks.task import make_task
 
 SCHEME = """
 model transformer {{

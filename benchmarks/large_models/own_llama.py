@@ -20,8 +20,8 @@ from flax import nnx
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime import targets
-from diamond.runtime.tasks.user_code.user_parts import UserParts
+from diamond.runtime.base import targets
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 
 LAYERS, WIDTH, HIDDEN, VOCABULARY = 32, 4096, 14336, 128256
 KV_WIDTH, HEAD_DIM = 1024, 128

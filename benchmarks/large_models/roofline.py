@@ -28,8 +28,8 @@ from diamond.compiler.program.certificate.hlo_module import (
 from diamond.compiler.program.estimation.model_flops import count_model_flops
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import ACCELERATORS
-from diamond.runtime.targets import compile_for_target
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.base.targets import compile_for_target
+from diamond.runtime.core.tasks.task import make_task
 
 NUM_DEVICES = 8
 # The shares of a device's peaks that its kernels are assumed to reach. For attention,

@@ -23,8 +23,8 @@ import numpy as np
 
 from benchmarks.large_models.phases import DIAMONDC, Command, Phases
 from benchmarks.large_models.random_llama import INDEX, SIZES, write_llama
-from diamond.runtime.storage.event_log import iter_events
-from diamond.runtime.weights.safetensors import read_tensors
+from diamond.runtime.base.storage.event_log import iter_events
+from diamond.runtime.base.weights.safetensors import read_tensors
 
 SITES = ("site 0", "site 1", "site 2")
 MAX_GIB = {"coordinator": 0.7} | dict.fromkeys(SITES, 6.0)

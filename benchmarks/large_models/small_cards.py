@@ -22,8 +22,8 @@ from unittest import mock
 
 import diamond
 from benchmarks.large_models.roofline import Schedule
-from diamond.compiler.compat import compile_traced
-from diamond.compiler.islands.stages import estimates
+from diamond.compiler.actors.stages import estimates
+from diamond.compiler.backend.compat import compile_traced
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.estimation.estimates import (
     add_activation_memory,
@@ -31,12 +31,15 @@ from diamond.compiler.program.estimation.estimates import (
 )
 from diamond.compiler.program.peak_memory import Peaks, count_state_bytes
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
-from diamond.runtime import targets
-from diamond.runtime.assembly.explanation import estimate_session_peaks, find_held_out
+from diamond.runtime.assembly.estimates.explanation import (
+    estimate_session_peaks,
+    find_held_out,
+)
+from diamond.runtime.assembly.estimates.stages import report_stages
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.assembly.stages import report_stages
+from diamond.runtime.base import targets
 from diamond.runtime.devices import count_usable_bytes
-from diamond.runtime.planning.pipelines import format_codec, make_leanest
+from diamond.runtime.tools.autoconfig.pipelines import format_codec, make_leanest
 
 SIZES = "num_hidden_layers", "hidden_size", "intermediate_size", "num_attention_heads"
 COMMON = {"num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 32_768}

@@ -18,7 +18,7 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from benchmarks.large_models.roofline import Schedule
-from diamond.compiler.compat import compile_traced, make_mesh
+from diamond.compiler.backend.compat import compile_traced, make_mesh
 from diamond.compiler.parallelism.stages.messages import (
     StageCodec,
     decode_message,
@@ -27,7 +27,7 @@ from diamond.compiler.parallelism.stages.messages import (
 from diamond.compiler.program.executables import add_shardings
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.queries.stages import select_cut
-from diamond.runtime.targets import describe_devices
+from diamond.runtime.base.targets import describe_devices
 
 
 def price_coding(codec: StageCodec, like: jax.ShapeDtypeStruct, device: str) -> None:

@@ -25,16 +25,16 @@ import jax
 
 import diamond
 from benchmarks.large_models import buffers, hollow, small_cards
-from diamond.compiler.collector import pause_collector
+from diamond.compiler.actors.stages.cut import cut_model
+from diamond.compiler.actors.stages.estimates import StageEstimator
+from diamond.compiler.actors.stages.program import plan_stage
+from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.cost.memory import fits_barely
-from diamond.compiler.islands.stages.cut import cut_model
-from diamond.compiler.islands.stages.estimates import StageEstimator
-from diamond.compiler.islands.stages.program import plan_stage
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly.session import open_joined_session
+from diamond.runtime.base.targets import describe_devices
 from diamond.runtime.devices import count_usable_bytes
-from diamond.runtime.targets import describe_devices
 
 RESULTS = Path(__file__).with_suffix(".json")
 CARDS = {12: "rtx4070", 16: "rtx4080", 24: "rtx4090"}  # The keys are their GB.

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 
 from benchmarks.common.paths import ROOT
 from diamond.runtime.actors.journal import read_events
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.metrics import read_records
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.training.metrics import read_records
 
 MEMBERS, STEP, CALM = 4, 0.05, 45.0  # seconds of a step, and of an undisturbed run
 DILOCO = "consistency = local(every = 10, outer = nesterov)"

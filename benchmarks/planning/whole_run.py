@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from benchmarks.common import network
 from benchmarks.common.served_run import DIAMONDC, Rates, start_run
-from diamond.runtime.storage.event_log import iter_events
+from diamond.runtime.base.storage.event_log import iter_events
 
 BOUND = 0.15
 # The latency of each site's link. The coordinator's own link has none.

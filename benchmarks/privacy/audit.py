@@ -18,7 +18,7 @@ from flax import nnx
 from scipy.stats import beta
 
 import diamond
-from diamond.runtime.privacy.sampling import Sampling
+from diamond.runtime.extensions.privacy.sampling import Sampling
 
 EPSILON, DELTA, NUM_CANARIES, RISK = 3.0, 1e-5, 8000, 0.05
 PERSON_ROWS = 30

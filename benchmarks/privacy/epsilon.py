@@ -2,7 +2,7 @@
 
 from opacus.accountants import PRVAccountant
 
-from diamond.runtime.privacy.accounting import Mechanism, compute_epsilon
+from diamond.runtime.extensions.privacy.accounting import Mechanism, compute_epsilon
 
 # Sigma, rows, expected batch, steps and delta.
 ROWS = (

@@ -24,8 +24,8 @@ import numpy as np
 import psutil
 
 from benchmarks.common.interleave import compared
+from diamond.runtime.base.storage.event_log import iter_events
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.storage.event_log import iter_events
 
 BOUND, TURN_SECONDS, TURN_ROUNDS = 1.2, 1.0, 4
 CODECS = {"plain": "none", "int8": "int8", "powersgd": "powersgd(rank = 4)"}

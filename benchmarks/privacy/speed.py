@@ -19,8 +19,8 @@ from torch import nn
 import diamond
 from benchmarks.common.interleave import compared
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.privacy.method import find_sampling
-from diamond.runtime.privacy.sampling import PrivateBatches
+from diamond.runtime.extensions.privacy.method import find_sampling
+from diamond.runtime.extensions.privacy.sampling import PrivateBatches
 
 BATCH, REPEATS = 128, 4
 

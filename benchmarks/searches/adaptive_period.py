@@ -24,9 +24,9 @@ from diamond.dsl.diagnostics.wording import format_table
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.loading import load_data
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.processes import ALONE
-from diamond.runtime.training.session import Session
+from diamond.runtime.base.processes import ALONE
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.training.session import Session
 
 STEPS = 512
 SCHEME = """

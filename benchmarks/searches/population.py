@@ -24,8 +24,8 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.console.progress import NoProgress
-from diamond.runtime.data.corpus.dataset import TextDataset
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.core.data.corpus.dataset import TextDataset
 
 SCHEME = """
 model transformer { layers = 1; width = 32; heads = 2; context = 16 }

@@ -12,11 +12,11 @@ from pathlib import Path
 
 from diamond.compiler.cost.machine import look_up_machine
 from diamond.dsl.load import load_text
-from diamond.runtime.comparison.curves import Target
-from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.comparison.measures import Entry, measure_entries
-from diamond.runtime.comparison.trials import Trainer
 from diamond.runtime.devices import prepare_devices
+from diamond.runtime.tools.comparison.curves import Target
+from diamond.runtime.tools.comparison.journal import Journal
+from diamond.runtime.tools.comparison.measures import Entry, measure_entries
+from diamond.runtime.tools.comparison.trials import Trainer
 
 SCHEME = """
 model mlp { width = 16; layers = 1 }

@@ -23,9 +23,9 @@ import numpy as np
 
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import load_varied
-from diamond.runtime.sweeps.run import Choose, run_sweep
-from diamond.runtime.sweeps.search import Options, Search, Subject
-from diamond.runtime.sweeps.shares import History, choose_next
+from diamond.runtime.tools.sweeps.run import Choose, run_sweep
+from diamond.runtime.tools.sweeps.search import Options, Search, Subject
+from diamond.runtime.tools.sweeps.shares import History, choose_next
 
 RATE = "train.optimizer.lr.peak"
 RATES = [f"{rate:.3g}" for rate in np.geomspace(1e-4, 1e-1, 16)]

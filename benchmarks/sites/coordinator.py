@@ -24,7 +24,7 @@ import psutil
 
 from benchmarks.sites.flower.study import MODELS, ROUND_STEPS, write_scheme
 from diamond.dsl.load import load_text
-from diamond.runtime.console.progress import Progress
+from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.replicas.spec import ReplicaSpec, plan_replicas

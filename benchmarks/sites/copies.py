@@ -16,8 +16,8 @@ from pathlib import Path
 
 from benchmarks.common import network
 from benchmarks.sites.federation.study import DIAMONDC, PORT
+from diamond.runtime.base.storage.event_log import iter_events
 from diamond.runtime.federation.site.audit import summarize_audit
-from diamond.runtime.storage.event_log import iter_events
 
 RATE, DELAY_SECONDS, BURST_BYTES = "4mbit", 0.02, 4000
 EVERY, NUM_COPIES, BOUND, MAX_SECONDS = 20, 2, 1.03, 900

@@ -28,7 +28,7 @@ from pathlib import Path
 
 from benchmarks.common import network
 from benchmarks.sites.federation.study import DIAMONDC, PORT
-from diamond.runtime.storage.event_log import Event, iter_events
+from diamond.runtime.base.storage.event_log import Event, iter_events
 
 NUM_SITES = HUB = 4  # The coordinator is the last host.
 ROUND_STEPS, PACE_ROUNDS = 10, 8

@@ -59,7 +59,7 @@ main()
 """
 COORDINATOR = """
 from diamond.runtime.cli.start import main
-from diamond.runtime.assembly import shares
+from diamond.runtime.assembly.estimates import shares
 
 shares.SAVE_SECONDS *= 1000
 main()

@@ -12,7 +12,7 @@ from benchmarks.step_time.by_hand import data_parallel, pipeline, tensor, zero
 from benchmarks.step_time.by_hand.data_parallel import Hand
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 
 STEPS, PAIRS = 5, 25
 SHARDED = """

@@ -17,7 +17,7 @@ from benchmarks.common.paths import ROOT
 from diamond.compiler.optimizers.muon.matrices import make_matrix_finder
 from diamond.compiler.optimizers.muon.optimizer import muon
 from diamond.compiler.step.task import Params
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 
 SCHEME = ROOT / "benchmarks/thin_links/frontier/schemes/ddp.diamond"
 PAIRS = 11

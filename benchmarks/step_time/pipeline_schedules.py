@@ -76,8 +76,8 @@ def serve_steps(rank: int, address: str) -> None:
     import jax
 
     import diamond
-    from diamond.runtime.processes.cluster import Cluster
-    from diamond.runtime.processes.join import join_cluster
+    from diamond.runtime.base.processes.cluster import Cluster
+    from diamond.runtime.base.processes.join import join_cluster
 
     cluster = Cluster("options", address, NUM_STAGES, rank)
     join_cluster(cluster, heartbeat_timeout=100, interface=None, note=lambda _: None)

@@ -13,11 +13,11 @@ from flax import nnx
 
 import diamond
 from benchmarks.common.interleave import Ratio, compared
-from diamond.runtime.training.backends import MeshEngine
-from diamond.runtime.training.loop import train
-from diamond.runtime.training.saving.run_directory import open_run
-from diamond.runtime.training.saving.run_store import RunStore
-from diamond.runtime.training.schedule import TrainingSchedule
+from diamond.runtime.core.training.backends import MeshEngine
+from diamond.runtime.core.training.loop import train
+from diamond.runtime.core.training.saving.run_directory import open_run
+from diamond.runtime.core.training.saving.run_store import RunStore
+from diamond.runtime.core.training.schedule import TrainingSchedule
 
 STEPS, FEATURES, WIDTH = 200, 256, 1024
 

@@ -10,7 +10,7 @@ import os
 import tempfile
 
 from benchmarks.common.interleave import measure_cpu_seconds, summarize
-from diamond.runtime.storage.program_cache import LIMIT_VARIABLE
+from diamond.runtime.base.storage.program_cache import LIMIT_VARIABLE
 
 
 def time_two_starts(file: str) -> tuple[float, float]:

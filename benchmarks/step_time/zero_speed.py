@@ -49,8 +49,8 @@ def make_diamond_steps(options: argparse.Namespace) -> dict[str, Step]:
     import jax
 
     import diamond
-    from diamond.runtime.processes.cluster import Cluster
-    from diamond.runtime.processes.join import join_cluster
+    from diamond.runtime.base.processes.cluster import Cluster
+    from diamond.runtime.base.processes.join import join_cluster
 
     cluster = Cluster("options", options.address, 2, options.rank)
     join_cluster(cluster, heartbeat_timeout=600, interface="lo")

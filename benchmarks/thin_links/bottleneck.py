@@ -44,7 +44,8 @@ from benchmarks.thin_links.frontier.contenders import (
 )
 from benchmarks.thin_links.frontier.contest import JUDGED
 from diamond.dsl.load import load_text
-from diamond.runtime.comparison.curves import (
+from diamond.runtime.devices import keep_memory
+from diamond.runtime.tools.comparison.curves import (
     NO_TARGET,
     Judge,
     Point,
@@ -53,8 +54,7 @@ from diamond.runtime.comparison.curves import (
     count_steps_to,
     follow,
 )
-from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.devices import keep_memory
+from diamond.runtime.tools.comparison.journal import Journal
 
 JOURNAL = RESULTS / "bottleneck.jsonl"
 WIDTHS, MODELS = (128, 256), ("plain", "bottleneck", "alone")

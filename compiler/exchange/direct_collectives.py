@@ -21,7 +21,11 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh, Mesh
 
-from diamond.compiler.compat import compile_traced, get_manual_device_kind, is_on_cpus
+from diamond.compiler.backend.compat import (
+    compile_traced,
+    get_manual_device_kind,
+    is_on_cpus,
+)
 from diamond.compiler.exchange.wire import uses_gloo
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import DIRECT_GATHER, DIRECT_SCATTER

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import fields
 from typing import Any, TypeVar
 
+from diamond.compiler.backend.random_bits import Stream
 from diamond.compiler.exchange.centralization.adasum import adasum
 from diamond.compiler.exchange.centralization.allreduce import allreduce
 from diamond.compiler.exchange.centralization.gossip import gossip
@@ -77,7 +78,6 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 from diamond.compiler.exchange.rule_calls import RuleCalls
 from diamond.compiler.exchange.staleness import make_delay_distribution
 from diamond.compiler.plan import TensorSpec
-from diamond.compiler.random_bits import Stream
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.plugins import PluginCodec, PluginRule, get_term_kind
 from diamond.dsl.vocabulary.queries.traits import (

@@ -18,9 +18,9 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.backend.random_bits import Stream, make_key, uniform
 from diamond.compiler.exchange.contract import Leaves, Rule, map_leaves
 from diamond.compiler.exchange.wire import Wire
-from diamond.compiler.random_bits import Stream, make_key, uniform
 from diamond.dsl.vocabulary import Delays
 
 

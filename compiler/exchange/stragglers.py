@@ -7,9 +7,9 @@ is given a random latency at every step, and the slowest ones are the stragglers
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.backend.random_bits import Stream, bits, make_key
 from diamond.compiler.exchange.contract import Leaves, map_leaves
 from diamond.compiler.exchange.wire import Wire
-from diamond.compiler.random_bits import Stream, bits, make_key
 
 
 def sample_stragglers(

@@ -18,9 +18,9 @@ import numpy as np
 from jax.flatten_util import ravel_pytree
 from jax.typing import DTypeLike
 
-from diamond.compiler.compat import is_traced_for_cpu
+from diamond.compiler.backend.compat import is_traced_for_cpu
+from diamond.compiler.backend.random_bits import Stream, fold_in, make_seed
 from diamond.compiler.plan import CollectiveKind, Message, Pairs
-from diamond.compiler.random_bits import Stream, fold_in, make_seed
 
 # (name, size) of each mesh axis that encloses a given axis, outermost first.
 OuterAxes = tuple[tuple[str, int], ...]

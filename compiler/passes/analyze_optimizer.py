@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend import core
 
-from diamond.compiler.compat import count_scan_operands, unwrap_jaxpr
+from diamond.compiler.backend.compat import count_scan_operands, unwrap_jaxpr
 
 
 def _split_names(text: str) -> frozenset[str]:

@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 
 import jax
 
-from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr
 from diamond.compiler.exchange.param_trees import ParamTrees, name_leaves
 from diamond.compiler.exchange.rule_calls import (
     RuleCalls,

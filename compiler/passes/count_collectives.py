@@ -19,9 +19,12 @@ import jax
 from jax.extend import core
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.compat import dce_jaxpr, iter_inner_jaxprs, make_abstract_mesh
+from diamond.compiler.backend.compat import (
+    dce_jaxpr,
+    iter_inner_jaxprs,
+    make_abstract_mesh,
+)
 from diamond.compiler.exchange.wire import to_hlo_dtype
-from diamond.compiler.offload.gradient import differentiate_by_blocks
 from diamond.compiler.parallelism.rows import ROUTES, RowGroup
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.route_exchanges import to_shapes
@@ -35,6 +38,7 @@ from diamond.compiler.plan.scopes import (
 from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.clipping import compute_global_norm, find_param_sharding_axes
 from diamond.compiler.step.context import make_sharded_model
+from diamond.compiler.step.offload.gradient import differentiate_by_blocks
 from diamond.compiler.step.task import Task, resize_batch
 from diamond.compiler.step.xla_partition import find_partition
 

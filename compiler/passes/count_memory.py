@@ -18,7 +18,6 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.offload.layers import place_memory
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
 from diamond.compiler.parallelism.zero_compressed import (
     is_compressed_zero,
@@ -34,6 +33,7 @@ from diamond.compiler.plan import (
 )
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
 from diamond.compiler.step.frozen import find_frozen_leaves
+from diamond.compiler.step.offload.layers import place_memory
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.queries.traits import optimizes_at_server
 

@@ -16,7 +16,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.passes.analyze_optimizer import AbstractValue, ElementwiseAnalyzer

@@ -17,7 +17,7 @@ from typing import Any
 
 import jax
 
-from diamond.compiler.collector import pause_collector
+from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.exchange.contract import ExchangeContext
 from diamond.compiler.exchange.own_codec import make_codec_error, make_own_codec
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes

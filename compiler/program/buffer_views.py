@@ -10,7 +10,7 @@ import jax
 import numpy as np
 from jax.sharding import PartitionSpec, Sharding
 
-from diamond.compiler.offload.turns import DEVICE, HOST, move
+from diamond.compiler.step.offload.turns import DEVICE, HOST, move
 from diamond.compiler.step.shared_arrays import mark_shared
 
 

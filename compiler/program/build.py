@@ -12,7 +12,7 @@ from typing import Any
 import jax
 from jax.sharding import Mesh
 
-from diamond.compiler.compat import make_mesh, use_fp32_products
+from diamond.compiler.backend.compat import make_mesh, use_fp32_products
 from diamond.compiler.parallelism.layers.fused_attention import (
     agree_on_kernels,
     needs_agreement,

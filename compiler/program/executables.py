@@ -14,11 +14,11 @@ import jax
 import numpy as np
 from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
-from diamond.compiler.collector import pause_collector
-from diamond.compiler.compat import compile_traced, get_compiler_options
+from diamond.compiler.backend.collector import pause_collector
+from diamond.compiler.backend.compat import compile_traced, get_compiler_options
+from diamond.compiler.backend.fused_update import fuse_updates
 from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
-from diamond.compiler.fused_update import fuse_updates
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
 from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.plan import Plan

@@ -12,8 +12,6 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.offload.layers import IN_UPDATE
-from diamond.compiler.offload.sections import select_block
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensors
@@ -29,6 +27,8 @@ from diamond.compiler.program.measure import (
 from diamond.compiler.program.offloaded import cut_measure, cut_mesh_measure
 from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.context import StepContext
+from diamond.compiler.step.offload.layers import IN_UPDATE
+from diamond.compiler.step.offload.sections import select_block
 from diamond.compiler.step.task import BatchShapes, resize_batch
 from diamond.dsl.diagnostics.wording import format_bytes, format_table
 

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from diamond.compiler.compat import dce_jaxpr, get_compiler_options
+from diamond.compiler.backend.compat import dce_jaxpr, get_compiler_options
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.buffer_views import reshape_shards
 from diamond.compiler.step.context import StepContext

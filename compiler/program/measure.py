@@ -20,7 +20,6 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.offload.sections import Sections
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis, find_member_axis
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
@@ -42,6 +41,7 @@ from diamond.compiler.step.accumulation import split_microbatches
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.ensembles import MeasureFn, make_measure
 from diamond.compiler.step.model_variables import get_variables_init, join_trees
+from diamond.compiler.step.offload.sections import Sections
 from diamond.compiler.step.state import drop_dims
 from diamond.compiler.step.task import (
     Batch,

@@ -12,12 +12,9 @@ import jax
 import numpy as np
 from jax.sharding import Mesh, PartitionSpec
 
-from diamond.compiler.collector import pause_collector
-from diamond.compiler.compat import make_abstract_mesh
+from diamond.compiler.backend.collector import pause_collector
+from diamond.compiler.backend.compat import make_abstract_mesh
 from diamond.compiler.cost.memory import count_peak_bytes
-from diamond.compiler.offload.sections import Sections, select_block
-from diamond.compiler.offload.step import OffloadedLowering
-from diamond.compiler.offload.turns import DEVICE, HOST, Turns, jit_by_array, move_tree
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_blocks
@@ -44,6 +41,15 @@ from diamond.compiler.program.measure import (
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.ensembles import make_measure
 from diamond.compiler.step.model_variables import join_trees
+from diamond.compiler.step.offload.sections import Sections, select_block
+from diamond.compiler.step.offload.step import OffloadedLowering
+from diamond.compiler.step.offload.turns import (
+    DEVICE,
+    HOST,
+    Turns,
+    jit_by_array,
+    move_tree,
+)
 from diamond.compiler.step.parameter_average import ParameterAverage
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import (

@@ -21,7 +21,7 @@ import numpy as np
 from jax.sharding import Mesh, NamedSharding
 from jax.stages import Compiled, Wrapped
 
-from diamond.compiler.compat.processes import copy_within_process
+from diamond.compiler.backend.compat.processes import copy_within_process
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges

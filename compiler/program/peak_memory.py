@@ -12,10 +12,13 @@ from typing import Any
 import jax
 from jax.sharding import AbstractDevice, Mesh
 
-from diamond.compiler.collector import pause_collector
-from diamond.compiler.compat import dce_jaxpr, get_compiler_options, make_abstract_mesh
+from diamond.compiler.backend.collector import pause_collector
+from diamond.compiler.backend.compat import (
+    dce_jaxpr,
+    get_compiler_options,
+    make_abstract_mesh,
+)
 from diamond.compiler.cost.memory import count_peak_bytes
-from diamond.compiler.offload.layers import IN_UPDATE
 from diamond.compiler.passes.count_memory import AVERAGE
 from diamond.compiler.plan import TEMPORARIES, Plan
 from diamond.compiler.program.certificate.certify import count_temporary_bytes
@@ -26,6 +29,7 @@ from diamond.compiler.program.initializer import ignores_key
 from diamond.compiler.program.placements import choose_placement
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.lower import Lowering
+from diamond.compiler.step.offload.layers import IN_UPDATE
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import format_bytes, format_table
 

@@ -17,7 +17,7 @@ import jax
 import numpy as np
 from jax.sharding import Mesh
 
-from diamond.compiler.compat import (
+from diamond.compiler.backend.compat import (
     put_on_user_mesh,
     suspend_user_mesh,
     take_from_user_mesh,
@@ -25,7 +25,6 @@ from diamond.compiler.compat import (
 )
 from diamond.compiler.cost.machine import find_transport, look_up_slowest
 from diamond.compiler.deprecated import Stacking, accept_old_keys
-from diamond.compiler.offload.turns import DEVICE, move_tree
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.model_axes import find_model_axes
 from diamond.compiler.parallelism.sequence import make_zigzag_order
@@ -59,6 +58,7 @@ from diamond.compiler.program.restored_state import place_state, refuse_tracers
 from diamond.compiler.program.step_text import format_steps
 from diamond.compiler.step.batch_tree import flatten_batch
 from diamond.compiler.step.frozen import widen_frozen
+from diamond.compiler.step.offload.turns import DEVICE, move_tree
 from diamond.compiler.step.shared_arrays import copy_shared
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import SQUARED_NORM, Params, Task

@@ -7,7 +7,7 @@ import jax
 import numpy as np
 from jax.sharding import NamedSharding
 
-from diamond.compiler.offload.turns import HOST, move
+from diamond.compiler.step.offload.turns import HOST, move
 from diamond.compiler.step.state import State
 
 

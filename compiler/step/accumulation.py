@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import jax
 
-from diamond.compiler.compat import is_traced_for_cpu
-from diamond.compiler.cores import count_cores
+from diamond.compiler.backend.compat import is_traced_for_cpu
+from diamond.compiler.backend.cores import count_cores
 from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.step.model_variables import Variables
 from diamond.compiler.step.task import Batch, Metrics, Params, make_zeros

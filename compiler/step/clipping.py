@@ -25,7 +25,7 @@ import jax
 import jax.numpy as jnp
 import optax
 
-from diamond.compiler.compat import is_traced_for_one_cpu
+from diamond.compiler.backend.compat import is_traced_for_one_cpu
 from diamond.compiler.exchange.contract import ShardingAxis
 from diamond.compiler.exchange.payloads.sharded_sums import (
     find_sharding_axes,

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.sharding import AbstractMesh, Mesh, NamedSharding
 
-from diamond.compiler.compat import use_fp32_products
+from diamond.compiler.backend.compat import use_fp32_products
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.parallelism.layers.fused_attention import declare_derivatives
 from diamond.compiler.parallelism.whole_matrices import ParamLayout

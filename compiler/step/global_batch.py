@@ -28,7 +28,7 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr
 from diamond.compiler.parallelism.layers.group import apply_linear
 from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
 from diamond.compiler.plan.scopes import SCOPE

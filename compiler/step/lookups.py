@@ -18,7 +18,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend.core import get_opaque_trace_state
 
-from diamond.compiler.compat import dce_jaxpr, iter_equations
+from diamond.compiler.backend.compat import dce_jaxpr, iter_equations
 from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.rows import (
     ROUTES,

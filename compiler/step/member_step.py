@@ -18,10 +18,10 @@ from functools import partial
 import jax
 import optax
 
-from diamond.compiler.compat import is_traced_for_one_cpu
-from diamond.compiler.convolutions.updates import Optimize, vectorize_update
+from diamond.compiler.backend.compat import is_traced_for_one_cpu
+from diamond.compiler.backend.convolutions.updates import Optimize, vectorize_update
+from diamond.compiler.backend.fused_update import run_fused, should_fuse
 from diamond.compiler.exchange.contract import Leaves, Tree
-from diamond.compiler.fused_update import run_fused, should_fuse
 from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT, Subject
 from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.bound_exchanges import ActiveExchanges, BoundExchange

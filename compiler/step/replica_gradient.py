@@ -23,7 +23,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.compat import is_traced_for_cpu
+from diamond.compiler.backend.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.parallelism.layers.collective_order import run_in_order

@@ -1,7 +1,7 @@
 """The compiler's input: a model, a loss and an optimizer as pure functions.
 
-The compiler has no knowledge of Flax modules or datasets. `runtime/tasks` converts a
-built-in or user-defined model into a `Task`, whose functions act on nested dicts of
+The compiler has no knowledge of Flax modules or datasets. `runtime/core/tasks` converts
+a built-in or user-defined model into a `Task`, whose functions act on nested dicts of
 arrays and are written as if for one device. Optional fields enable features such as
 model parallelism. `gather_batch` is a public helper for user-defined losses that
 compare the examples of a batch.

@@ -8,7 +8,7 @@ reject options that need any of these, and diagnose misuse of `jax.shard_map`.
 
 import jax
 
-from diamond.compiler.compat import get_varying_axes
+from diamond.compiler.backend.compat import get_varying_axes
 from diamond.compiler.exchange.contract import Leaves, Rule, Tree
 from diamond.compiler.plan.agreements import expand_codec_phases
 from diamond.dsl import vocabulary

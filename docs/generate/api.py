@@ -15,7 +15,7 @@ import diamond
 from diamond.dsl.vocabulary.base.arguments import Term, list_fields
 from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime import failures
-from diamond.runtime.data import Dataset
+from diamond.runtime.core.data import Dataset
 from diamond.runtime.devices import keep_memory
 from docs.generate.markdown import escape, format_page, table
 from docs.generate.settings import PLACES, format_link, has_page

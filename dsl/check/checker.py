@@ -29,7 +29,7 @@ from diamond.dsl.legality.parallelism.expert import check_one_declaration
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.base.constraints import to_identifier
 from diamond.dsl.vocabulary.data import Images
-from diamond.dsl.vocabulary.hub.imported import Imported
+from diamond.dsl.vocabulary.external_models.imported import Imported
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.vary import Domain
 

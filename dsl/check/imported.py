@@ -26,15 +26,15 @@ from diamond.dsl.legality.parallelism.pipeline_module import (
     check_unsharded,
     report_uncut,
 )
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
-from diamond.dsl.vocabulary.hub.imported import (
+from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG
+from diamond.dsl.vocabulary.external_models.imported import (
     GRAPH_FILE,
     MAX_FILE_BYTES,
     PREPROCESSING_FILE,
     REQUIRED_FILES,
     get_folder,
 )
-from diamond.dsl.vocabulary.hub.names import parse_hub_model
+from diamond.dsl.vocabulary.external_models.names import parse_hub_model
 from diamond.dsl.vocabulary.parallelism import Pipeline, Rows
 from diamond.dsl.vocabulary.queries.groups import is_target
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline

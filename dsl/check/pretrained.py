@@ -17,17 +17,19 @@ from diamond.dsl.diagnostics.diagnostic import Label
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.data import find_path_problem
 from diamond.dsl.vocabulary.data import CHAT_CONTEXT, Chats
-from diamond.dsl.vocabulary.hub.hugging_face import (
+from diamond.dsl.vocabulary.external_models.hugging_face import (
     CONFIG,
     find_differences,
     read_config,
     read_settings,
     shorten_context,
 )
-from diamond.dsl.vocabulary.hub.hugging_face_keys import UnsupportedModelError
-from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE, get_folder
-from diamond.dsl.vocabulary.hub.names import is_hub_name
-from diamond.dsl.vocabulary.hub.quantization import find_format
+from diamond.dsl.vocabulary.external_models.hugging_face_keys import (
+    UnsupportedModelError,
+)
+from diamond.dsl.vocabulary.external_models.imported import GRAPH_FILE, get_folder
+from diamond.dsl.vocabulary.external_models.names import is_hub_name
+from diamond.dsl.vocabulary.external_models.quantization import find_format
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 

@@ -15,8 +15,16 @@ from pathlib import Path
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.finding import Finding, format_names
 from diamond.dsl.vocabulary.data import Text
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
-from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, LAYOUT_FILE, get_folder
+from diamond.dsl.vocabulary.external_models.hugging_face import (
+    CONFIG,
+    INDEX_FILE,
+    SINGLE_FILE,
+)
+from diamond.dsl.vocabulary.external_models.imported import (
+    DOWNLOAD_FOLDER,
+    LAYOUT_FILE,
+    get_folder,
+)
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.scheme import Scheme

@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.data import (
     find_unweighted_step,
     get_path_arguments,
 )
-from diamond.dsl.vocabulary.hub.imported import Imported
+from diamond.dsl.vocabulary.external_models.imported import Imported
 from diamond.dsl.vocabulary.phases import DataLength, Percent, Scheduled
 from diamond.dsl.vocabulary.queries.regime import has_clusters
 from diamond.dsl.vocabulary.queries.roles import find_person_column

@@ -15,7 +15,7 @@ from diamond.dsl.legality.exchanges.policy import check_exchanges
 from diamond.dsl.legality.finding import Finding, PathLabel, report_violation
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.data import Arrays, Chats, Digits, Images, Table, Text
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.models import Clicks, Transformer
 from diamond.dsl.vocabulary.parallelism import Rows
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy

@@ -11,7 +11,11 @@ from diamond.dsl.legality.data import advise_path, find_path_problem
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
-from diamond.dsl.vocabulary.hub.imported import Imported, get_folder, get_source
+from diamond.dsl.vocabulary.external_models.imported import (
+    Imported,
+    get_folder,
+    get_source,
+)
 from diamond.dsl.vocabulary.models import Lora
 from diamond.dsl.vocabulary.parallelism import Ensemble, Features, Sequence, Tensor
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies

@@ -6,7 +6,8 @@ topic. Start with `scheme.py`, whose `Scheme` holds a whole `.diamond` file, and
 read `registry.py`, which gives each term its name.
 
 `base/` has the means to declare a term, and `queries/` answers questions about a
-scheme. `optax/` and `hub/` describe the optimizers and models of other libraries.
+scheme. `optax/` and `external_models/` describe the optimizers and models of other
+libraries.
 """
 
 from diamond.dsl.vocabulary.base.arguments import Term as Term

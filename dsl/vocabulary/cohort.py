@@ -3,7 +3,7 @@
     where = [within(column = age, minimum = 18), among(column = ward, values = [a, b])]
     levels = [order(column = arm, values = [placebo, drug])]
 
-`runtime/tables/` applies them.
+`runtime/extensions/tables/` applies them.
 """
 
 from typing import Any

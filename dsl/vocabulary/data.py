@@ -3,7 +3,7 @@
     data table { files = "sales/*.parquet"; target = price; batch = 512 }
 
 File paths are relative to the `.diamond` file and must stay inside its directory. The
-files are only opened at run time, by `runtime/data/`. For federated learning, a
+files are only opened at run time, by `runtime/core/data/`. For federated learning, a
 `partition` splits the examples across sites: the replicas along the outermost axis.
 """
 

@@ -2,8 +2,8 @@
 
     train { loss = cross_entropy(smoothing = 0.1) }
 
-The losses are implemented in `runtime/tasks/`. Use `@diamond.loss` to register a custom
-one.
+The losses are implemented in `runtime/core/tasks/`. Use `@diamond.loss` to register a
+custom one.
 """
 
 from dataclasses import replace

@@ -3,8 +3,8 @@
     train { metrics = [f1, top_k_accuracy(k = 3)] }
 
 Metrics are computed on the held-out data and reported alongside the loss. These classes
-only select a metric. `runtime/tasks/metrics.py` implements them, and a metric that does
-not match the loss is rejected when the configuration is checked.
+only select a metric. `runtime/core/tasks/metrics.py` implements them, and a metric that
+does not match the loss is rejected when the configuration is checked.
 """
 
 from diamond.dsl.records import record

@@ -3,14 +3,14 @@
     model transformer { layers = 12; width = 768; heads = 12 }
 
 Input and output sizes are inferred from the data. The nnx modules are in
-`runtime/models/`. Use `@diamond.model` to register a custom architecture.
+`runtime/core/models/`. Use `@diamond.model` to register a custom architecture.
 """
 
 from typing import Any
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
-from diamond.dsl.vocabulary.hub.imported import Imported as Imported
+from diamond.dsl.vocabulary.external_models.imported import Imported as Imported
 from diamond.dsl.vocabulary.parallelism import MAX_ROWS
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.sums import SumsModel

@@ -6,7 +6,7 @@ partition, each site trains only on its local examples:
     data digits { partition = dirichlet(alpha = 0.1) }
 
 `Files` and `ByColumn` describe an existing split, and the other partitions simulate
-one. These classes only hold validated arguments; `runtime/data/` applies them.
+one. These classes only hold validated arguments; `runtime/core/data/` applies them.
 """
 
 from diamond.dsl.records import record

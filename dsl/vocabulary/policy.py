@@ -6,8 +6,8 @@ the policy in a separate file and passes it with `--policy`:
     policy { every = 50; compression = [int8, int4]; bytes = 1 GB }
 
 `legality/policy.py` checks the frequency and the codecs statically. The runtime
-enforces the limits that depend on the data (`runtime/policy/limits.py`), and the byte
-limits, which depend on the size of the model.
+enforces the limits that depend on the data (`runtime/extensions/policy/limits.py`), and
+the byte limits, which depend on the size of the model.
 """
 
 from diamond.dsl.records import record

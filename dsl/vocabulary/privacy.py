@@ -2,8 +2,8 @@
 
     train { privacy = private(epsilon = 3, delta = 1e-5, clip = 1) }
 
-`compiler/step/privacy/private.py` clips and adds noise. `runtime/privacy/` draws the
-samples, calibrates the noise and keeps the budget.
+`compiler/step/privacy/private.py` clips and adds noise. `runtime/extensions/privacy/`
+draws the samples, calibrates the noise and keeps the budget.
 """
 
 from diamond.dsl.records import record

@@ -4,7 +4,7 @@
 
 The *study* is the run that all sites share, and its scheme names the columns. The block
 has a file of its own and is no part of a `Scheme`, so it is never stored or sent along
-with one. `runtime/tables/description.py` applies it.
+with one. `runtime/extensions/tables/description.py` applies it.
 """
 
 import dataclasses

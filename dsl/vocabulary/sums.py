@@ -4,7 +4,7 @@
 
 A step of such a model is one pass over all rows, which maps them to statistics, and one
 all-reduce, which adds these up. So the result does not depend on how the rows are split
-among sites. The models are in `runtime/sums/`.
+among sites. The models are in `runtime/extensions/statistics/`.
 """
 
 from typing import Any

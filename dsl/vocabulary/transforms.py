@@ -3,7 +3,8 @@
     model logistic { terms = [log(column = crp), interaction(columns = [arm, sex])] }
 
 A transform replaces its column, so an interaction that names the column uses the
-transformed values. `runtime/sums/regressions/design.py` computes the terms.
+transformed values. `runtime/extensions/statistics/regressions/design.py` computes the
+terms.
 """
 
 from typing import Any

@@ -13,8 +13,8 @@ from diamond.dsl.vocabulary.queries import members
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.runtime.actors.rounds.protocol import RoundConfig, make_round_config
+from diamond.runtime.base.processes.elastic import find_size_problem
 from diamond.runtime.failures import SetupError
-from diamond.runtime.processes.elastic import find_size_problem
 
 
 def check_host_count(scheme: Scheme, num_hosts: int, condition: str = "") -> None:

@@ -13,8 +13,8 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from diamond.runtime.actors.protocol import Measured, NonFinite, Repeat
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.skipped_batches import NonFiniteError
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 
 
 class Due(NamedTuple):

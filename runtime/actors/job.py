@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.compiler.islands.island import uses_outermost_axis
+from diamond.compiler.actors.island import uses_outermost_axis
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
@@ -22,17 +22,17 @@ from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.queries import members
 from diamond.runtime.actors.protocol import Measured, NonFinite
 from diamond.runtime.actors.rounds.protocol import RoundConfig, make_round_config
-from diamond.runtime.checkpoints.data_checksums import ChecksumStore
-from diamond.runtime.data import Batch
+from diamond.runtime.base.storage.run_layout import ARCHIVED, RunDirectory
+from diamond.runtime.core.checkpoints.data_checksums import ChecksumStore
+from diamond.runtime.core.data import Batch
+from diamond.runtime.core.training.backends import MeshEngine
+from diamond.runtime.core.training.saving.restore import Place, restore
+from diamond.runtime.core.training.saving.run_store import open_store
+from diamond.runtime.core.training.saving.start import recall_start
+from diamond.runtime.core.training.schedule import is_archive_due
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.core.training.skipped_batches import NonFiniteError, SkippedBatches
 from diamond.runtime.failures import RunError
-from diamond.runtime.storage.run_layout import ARCHIVED, RunDirectory
-from diamond.runtime.training.backends import MeshEngine
-from diamond.runtime.training.saving.restore import Place, restore
-from diamond.runtime.training.saving.run_store import open_store
-from diamond.runtime.training.saving.start import recall_start
-from diamond.runtime.training.schedule import is_archive_due
-from diamond.runtime.training.session import Session
-from diamond.runtime.training.skipped_batches import NonFiniteError, SkippedBatches
 
 
 class Job:

@@ -36,15 +36,14 @@ from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.members import count_batch_shards
 from diamond.runtime.actors.loss_window import LossWindow
 from diamond.runtime.assembly.methods import record_promise
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.failures import RunError, wrap_os_errors
-from diamond.runtime.storage.event_log import Event, EventLog, iter_events
-from diamond.runtime.storage.run_layout import EVENTS_FILE, RunDirectory
-from diamond.runtime.storage.sites import label_sites
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.evaluation.site_metrics import find_worst_site
-from diamond.runtime.training.metrics import (
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.storage.event_log import Event, EventLog, iter_events
+from diamond.runtime.base.storage.run_layout import EVENTS_FILE, RunDirectory
+from diamond.runtime.base.storage.sites import label_sites
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.evaluation.site_metrics import find_worst_site
+from diamond.runtime.core.training.metrics import (
     CONVERGED,
     INITIAL_EVALUATION,
     Metrics,
@@ -52,8 +51,9 @@ from diamond.runtime.training.metrics import (
     MetricsLog,
     format_metrics,
 )
-from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.skipped_batches import SkippedBatches
+from diamond.runtime.core.training.schedule import make_schedule
+from diamond.runtime.core.training.skipped_batches import SkippedBatches
+from diamond.runtime.failures import RunError, wrap_os_errors
 
 
 class Journal(contextlib.ExitStack):

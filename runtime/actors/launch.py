@@ -25,18 +25,18 @@ from diamond.runtime.actors.result import IslandCounts, collect_result
 from diamond.runtime.actors.roles import make_coordinator, open_job
 from diamond.runtime.actors.stages.job import StageJob, describe_stages
 from diamond.runtime.actors.transports.interface import Transport
-from diamond.runtime.assembly.homes import open_origin
 from diamond.runtime.assembly.preflight import check_sites, preflight
 from diamond.runtime.assembly.pretrained import pin_pretrained
+from diamond.runtime.assembly.run_storage import open_origin
 from diamond.runtime.assembly.session import open_joined_session, open_session
-from diamond.runtime.console.progress import Progress
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.system.stop_signals import record_stop_signals
+from diamond.runtime.core.training.metrics import MetricsCallback
+from diamond.runtime.core.training.result import TrainingResult
+from diamond.runtime.core.training.saving.hosts import start_hosts
+from diamond.runtime.core.training.saving.run_directory import open_run
+from diamond.runtime.core.training.schedule import make_schedule
 from diamond.runtime.failures import RunInterruptedError
-from diamond.runtime.system.stop_signals import record_stop_signals
-from diamond.runtime.training.metrics import MetricsCallback
-from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.saving.hosts import start_hosts
-from diamond.runtime.training.saving.run_directory import open_run
-from diamond.runtime.training.schedule import make_schedule
 
 
 def launch_islands(

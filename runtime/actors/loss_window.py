@@ -8,9 +8,9 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.runtime.console.progress import Progress, round_rate
-from diamond.runtime.training.loss_tracker import report_means
-from diamond.runtime.training.metrics import MetricsLog
+from diamond.runtime.base.console.progress import Progress, round_rate
+from diamond.runtime.core.training.loss_tracker import report_means
+from diamond.runtime.core.training.metrics import MetricsLog
 
 LOG_INTERVAL_STEPS = 10
 

@@ -37,7 +37,7 @@ from typing import (
 import ml_dtypes
 import numpy as np
 
-from diamond.runtime.storage.untrusted_json import parse_json
+from diamond.runtime.base.storage.untrusted_json import parse_json
 
 Array = np.ndarray[Any, Any]
 Layouts = list[tuple[str, tuple[int, ...]]]  # the dtype's name and shape of each array

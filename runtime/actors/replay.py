@@ -33,11 +33,11 @@ from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.roles import make_coordinator
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.actors.transports.threads import MemberThread
-from diamond.runtime.checkpoints.leaves import name_leaves
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints.leaves import name_leaves
+from diamond.runtime.core.reference.replay.rounds import RoundsReplay
+from diamond.runtime.core.reference.replay.server import ServerReplay
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.reference.replay.rounds import RoundsReplay
-from diamond.runtime.reference.replay.server import ServerReplay
-from diamond.runtime.storage.run_layout import RunDirectory
 
 Events = Sequence[dict[str, Any]]
 ROUNDING = 1e-8  # Below this share of the model, a tensor has lost half of its digits.

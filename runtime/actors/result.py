@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from diamond.dsl.vocabulary import Train
 from diamond.runtime.actors.journal import Journal
-from diamond.runtime.storage.run_layout import RunDirectory, format_step_name
-from diamond.runtime.training.evaluation.evaluations import find_best_step
-from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.base.storage.run_layout import RunDirectory, format_step_name
+from diamond.runtime.core.training.evaluation.evaluations import find_best_step
+from diamond.runtime.core.training.result import TrainingResult
 
 
 class IslandCounts(NamedTuple):

@@ -17,8 +17,8 @@ from pathlib import Path
 
 import jax
 
-from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.server import build_gradient_island
+from diamond.compiler.actors.island import Island
+from diamond.compiler.actors.server import build_gradient_island
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
@@ -45,15 +45,15 @@ from diamond.runtime.actors.transports.interface import (
 from diamond.runtime.actors.transports.peer_routes import connect_to_peers
 from diamond.runtime.assembly.pretrained import check_pretrained
 from diamond.runtime.assembly.session import open_joined_session, open_session
-from diamond.runtime.data import Batch
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system import waits
+from diamond.runtime.core.data import Batch
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.profiler import Profiler
+from diamond.runtime.core.training.schedule import make_schedule
+from diamond.runtime.core.training.session import Session
 from diamond.runtime.devices import claim_gpu_memory, limit_kept_memory, prepare_devices
 from diamond.runtime.failures import explain_out_of_memory, wrap_value_errors
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system import waits
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.profiler import Profiler
-from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.session import Session
 
 
 def open_job(

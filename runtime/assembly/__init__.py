@@ -9,8 +9,8 @@ needs one. Training on the digits therefore loads none of them.
 Start with `session.py`, whose `open_session` turns a scheme into a *session*, which
 holds the opened data and the model. A run is prepared in this order:
 
-1. `homes.py` finds where the run and its data live: on a disk, or in a bucket. The
-   commands call it before they open a session.
+1. `run_storage.py` finds where the run and its data live: on a disk, or in a bucket.
+   The commands call it before they open a session.
 2. `data.py` opens the data, with the `Source` that `sources.py` has for its kind, and
    `loading.py` makes it ready for a run on several processes.
 3. `models.py` builds the *task*, which is the model with its loss and optimizer, from a
@@ -20,5 +20,6 @@ holds the opened data and the model. A run is prepared in this order:
 
 `run.py` then trains the session, after the checks of `preflight.py`, and
 `explanation.py` describes it for `diamondc explain`, and `stages.py` does so for stages
-on hosts. Both begin with an `answer.py`, for which `whole_run.py` prices the run.
+on hosts. Both begin with an `estimates/run.py`, for which `whole_run.py` prices the
+run.
 """

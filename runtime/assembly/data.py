@@ -36,8 +36,9 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.dsl.vocabulary.sums import has_classes
 from diamond.runtime.assembly.sources import find_scan_format, find_source
-from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.dataset import (
+from diamond.runtime.base.storage.bucket_paths import is_copy
+from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.dataset import (
     NO_TARGET,
     Dataset,
     GatherResults,
@@ -45,23 +46,22 @@ from diamond.runtime.data.dataset import (
     gather_locally,
     no_log,
 )
-from diamond.runtime.data.old_formats import CURRENT, Rules
-from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import is_absent
-from diamond.runtime.data.python.user_datasets import restore_tree
-from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.data.sites.encodings import has_scans
-from diamond.runtime.data.sites.summaries import (
+from diamond.runtime.core.data.old_formats import CURRENT, Rules
+from diamond.runtime.core.data.open import explain_missing_library
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.paths import is_absent
+from diamond.runtime.core.data.python.user_datasets import restore_tree
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.data.sites.encodings import has_scans
+from diamond.runtime.core.data.sites.summaries import (
     coalesce,
     combine_local_sites,
     list_local_sites,
 )
 from diamond.runtime.failures import DataError
-from diamond.runtime.storage.bucket_paths import is_copy
 
 if TYPE_CHECKING:
-    from diamond.runtime.policy.limits import DataLimits
+    from diamond.runtime.extensions.policy.limits import DataLimits
 
 
 def open_scheme_data(
@@ -116,7 +116,7 @@ def open_scheme_data(
     if config.target is None:
         raise DataError(NO_TARGET)
     with explain_missing_library("table", "pyarrow"):
-        from diamond.runtime.tables.sites.join import Parties, join_tables
+        from diamond.runtime.extensions.tables.sites.join import Parties, join_tables
     parties = Parties(*_find_parties(scheme, rank, num_processes), gather_results)
     return join_tables(config, opener.options, parties)
 
@@ -217,7 +217,7 @@ class _Opener:
         if not isinstance(sites := getattr(data, "flat", data), SiteDataset):
             self.limits.check_weights(data)
             return data
-        from diamond.runtime.policy.admission import check_share
+        from diamond.runtime.extensions.policy.admission import check_share
 
         for site in local_sites:
             with self._name_site_in_errors(site):
@@ -280,7 +280,7 @@ class _Opener:
         source = find_source(config)
         if self.limits is None:
             return source.read(config, self.options)
-        from diamond.runtime.policy.admission import read_within_limits
+        from diamond.runtime.extensions.policy.admission import read_within_limits
 
         return read_within_limits(self.limits, source, config, self.options)
 
@@ -293,7 +293,7 @@ class _Opener:
         config = replace(config, **changes, partition=None)
         if self.descriptions is None:
             return config
-        from diamond.runtime.tables.description import apply_description
+        from diamond.runtime.extensions.tables.description import apply_description
 
         return apply_description(config, self.descriptions(site), site)
 
@@ -309,7 +309,9 @@ class _Opener:
         except DataError as error:
             text = str(error)
             if self.descriptions:
-                from diamond.runtime.tables.description import name_own_columns
+                from diamond.runtime.extensions.tables.description import (
+                    name_own_columns,
+                )
 
                 text = name_own_columns(text, self.descriptions(site))
             share = f", which has 1/{count_sites(self.scheme)} of each batch"
@@ -327,7 +329,7 @@ def _make_opener(
 ) -> _Opener:
     train, partition, limits = scheme.train, get_partition(scheme), None
     if policies or scheme.policy:
-        from diamond.runtime.policy.limits import make_limits
+        from diamond.runtime.extensions.policy.limits import make_limits
 
         limits = make_limits(scheme, root, policies)
     if descriptions and not (isinstance(scheme.data, Table) and partition == Files()):
@@ -350,7 +352,7 @@ def _make_opener(
         rules=rules,
     )
     if is_copy(root):
-        from diamond.runtime.buckets.ranges import open_remote
+        from diamond.runtime.extensions.buckets.ranges import open_remote
 
         remote = open_remote(root, scheme, log)
         # An earlier release has identified its run's data by a checksum of all tokens.

@@ -24,32 +24,32 @@ from diamond.dsl.vocabulary.queries.roles import count_sites, is_masked
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.pretrained import has_base
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.old_formats import (
+from diamond.runtime.base.processes import Peers
+from diamond.runtime.base.processes.peers import fail_together, gather_results
+from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.old_formats import (
     CURRENT,
     FORMAT_2_MARKER,
     FORMAT_4_MARKER,
     Rules,
     find_rules,
 )
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.python.user_datasets import UserDataset, flatten_dataset
-from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.data.sites.doubts import DOUBTS, GAPS
-from diamond.runtime.data.sites.flow import FLOW
-from diamond.runtime.data.sites.summaries import gather_site_metadata
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.python.user_datasets import UserDataset, flatten_dataset
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.data.sites.doubts import DOUBTS, GAPS
+from diamond.runtime.core.data.sites.flow import FLOW
+from diamond.runtime.core.data.sites.summaries import gather_site_metadata
+from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
     SetupError,
     wrap_value_errors,
 )
-from diamond.runtime.homes import find_home
-from diamond.runtime.processes import Peers
-from diamond.runtime.processes.peers import fail_together, gather_results
-from diamond.runtime.storage.run_layout import PRIVACY_FILE, RunDirectory
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 
 
 def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
@@ -73,7 +73,7 @@ def _has_sampled_rows(run_dir: Path) -> bool:
     """Returns whether a private run has taken steps that protect single rows."""
     if not os.path.lexists(run_dir / PRIVACY_FILE):
         return False
-    from diamond.runtime.privacy.ledger import ROW, read_ledger
+    from diamond.runtime.extensions.privacy.ledger import ROW, read_ledger
 
     bookings = read_ledger(run_dir / PRIVACY_FILE).runs.values()
     return any(x.num_drawn and x.unit == ROW for x in bookings)
@@ -89,7 +89,9 @@ def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
     """
     scheme = options.rules.keep_unit(scheme, options.log)
     if options.rules.misreads_configs and scheme.train.pretrained:
-        from diamond.runtime.hub.pretrained.start import keep_format_1_model
+        from diamond.runtime.extensions.external_models.pretrained.start import (
+            keep_format_1_model,
+        )
 
         scheme = keep_format_1_model(scheme, options.root, options.log)
     data = options.rules.unset_empty_inputs(scheme.data, scheme.model)
@@ -115,7 +117,7 @@ def collect_inputs(scheme: Scheme, data: Dataset, rules: Rules) -> dict[str, Any
     if flow := data.fingerprint.flow:
         inputs[FLOW] = flow
     if isinstance(scheme.data, Table):
-        from diamond.runtime.tables.sites.comparison import list_doubts
+        from diamond.runtime.extensions.tables.sites.comparison import list_doubts
 
         gaps = [[site, x] for site, kind, x in data.fingerprint.doubts if kind == GAPS]
         found = {DOUBTS: list_doubts(scheme.data, data.fingerprint), GAPS: gaps}
@@ -132,7 +134,9 @@ def describe_start(
     has_start = has_base(scheme, options.root) or isinstance(scheme.data, Chats)
     if not has_start or options.lacks_weights:
         return {}
-    from diamond.runtime.hub.pretrained.pretrained_files import describe_pretrained
+    from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+        describe_pretrained,
+    )
 
     return describe_pretrained(scheme, options, tokenizer)
 
@@ -157,7 +161,7 @@ def load_data(
     root, note, rules = options.root, options.log, options.rules
     with fail_together(peers):
         if policies or scheme.policy or is_masked(scheme):
-            from diamond.runtime.policy.enforcement import check_enforceable
+            from diamond.runtime.extensions.policy.enforcement import check_enforceable
 
             check_enforceable(scheme, data, peers, policies)
         if descriptions and peers.num_processes > 1:
@@ -173,9 +177,9 @@ def load_data(
         if advice := advise_pretrained(scheme.train.pretrained or "", root):
             raise DataError(f"`{scheme.train.pretrained}` does not exist: {advice}")
         if data is None and options.lacks_weights:
-            from diamond.runtime.hub.pretrained.blank_data import make_blank_data
+            from diamond.runtime.extensions.external_models.pretrained import blank_data
 
-            data = make_blank_data(scheme, options)
+            data = blank_data.make_blank_data(scheme, options)
         if data is None:
             scheme = _omit_replaced_parts(scheme, user_parts)
             gather = functools.partial(gather_results, peers)
@@ -193,8 +197,8 @@ def load_data(
     if scheme.train.privacy is None:
         flat, template = flatten_dataset(data, scheme.train.precision, note, rules)
     else:
-        from diamond.runtime.privacy.fingerprints import merge_digests
-        from diamond.runtime.privacy.sampling import number_examples
+        from diamond.runtime.extensions.privacy.fingerprints import merge_digests
+        from diamond.runtime.extensions.privacy.sampling import number_examples
 
         flat, template = flatten_dataset(number_examples(data), scheme.train.precision)
         with fail_together(peers):

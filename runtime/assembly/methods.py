@@ -14,20 +14,20 @@ from diamond.dsl import plugins
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.queries.roles import find_inter_site_axis
 from diamond.dsl.vocabulary.registry import find_term
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.processes import Peers
-from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.storage.run_layout import PRIVACY_FILE, RunDirectory
-from diamond.runtime.training.session import GRADIENTS, Method, Session
+from diamond.runtime.base.processes import Peers
+from diamond.runtime.base.processes.peers import fail_together
+from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.dataset import LogFn
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.training.session import GRADIENTS, Method, Session
 
 
 def choose_gradients(scheme: Scheme) -> Method:
     """Returns the method of a model that learns by gradients, with noise or without."""
     if scheme.train.privacy is None:
         return GRADIENTS
-    from diamond.runtime.privacy.method import PrivateGradients
+    from diamond.runtime.extensions.privacy.method import PrivateGradients
 
     return PrivateGradients()
 
@@ -40,8 +40,8 @@ def open_sums(
     policies: Sequence[Policy],
 ) -> Session:
     """Returns the session of a model that learns by sums, limited by any policies."""
-    from diamond.runtime.policy.enforcement import limit_passes
-    from diamond.runtime.sums.method import open_session
+    from diamond.runtime.extensions.policy.enforcement import limit_passes
+    from diamond.runtime.extensions.statistics.method import open_session
 
     session = open_session(scheme, data, options)
     with fail_together(peers):
@@ -79,7 +79,7 @@ def choose_default_checkpoint(session: Session, has_policy: bool) -> int | None:
     # cover only the checkpoints that the scheme declares.
     if find_inter_site_axis(scheme) and any(session.peers.all_gather(has_policy)):
         return None
-    from diamond.runtime.privacy.spare_steps import choose_checkpoint
+    from diamond.runtime.extensions.privacy.spare_steps import choose_checkpoint
 
     return choose_checkpoint(scheme.train.steps)
 
@@ -103,7 +103,7 @@ def open_batches(
     """
     if not (policies or _concerns_privacy(session.scheme, run)):
         return session.data
-    from diamond.runtime.privacy import budget, method
+    from diamond.runtime.extensions.privacy import budget, method
 
     scheme, data, count = session.scheme, session.data, session.peers.num_processes
     if checkpoint:
@@ -124,7 +124,7 @@ def record_promise(scheme: Scheme, run: RunDirectory) -> None:
         SetupError: If the directory belongs to a private run that has drawn samples.
     """
     if _concerns_privacy(scheme, run):
-        from diamond.runtime.privacy.promise import write_promise
+        from diamond.runtime.extensions.privacy.promise import write_promise
 
         write_promise(run.path, scheme)
 

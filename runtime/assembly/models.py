@@ -2,8 +2,8 @@
 
 A task is built from a Flax module. A PyTorch module, or a folder that `diamondc import`
 has written, is first converted to a Flax module, and pretrained weights are loaded into
-the finished task. `runtime/hub/` does both, and is imported only for a scheme that
-needs it.
+the finished task. `runtime/extensions/external_models/` does both, and is imported only
+for a scheme that needs it.
 """
 
 import sys
@@ -15,15 +15,15 @@ from typing import Any, NamedTuple
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.tasks.precision import round_frozen
-from diamond.runtime.tasks.tracing import find_unbound_axis
-from diamond.runtime.tasks.user_code.decomposition import ReadBatch
-from diamond.runtime.tasks.user_code.user_codec import check_own_codecs
-from diamond.runtime.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.tasks.precision import round_frozen
+from diamond.runtime.core.tasks.tracing import find_unbound_axis
+from diamond.runtime.core.tasks.user_code.decomposition import ReadBatch
+from diamond.runtime.core.tasks.user_code.user_codec import check_own_codecs
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 
 
 class Examples(NamedTuple):
@@ -66,7 +66,7 @@ def add_imported(scheme: Scheme, root: Path, parts: UserParts) -> UserParts:
     """
     if get_folder(scheme.model) is None:
         return parts
-    from diamond.runtime.hub.imported.open import open_imported
+    from diamond.runtime.extensions.external_models.imported.open import open_imported
 
     model = open_imported(scheme, root)
     return replace(parts, model=model) if parts.model is None else parts
@@ -123,8 +123,8 @@ def build_task(
     is_foreign = hasattr(model, "graph_model") or "torch" in sys.modules
     if not (is_foreign or scheme.train.pretrained):
         return BuiltTask(make_task(parts), parts)
-    from diamond.runtime.hub import front_ends
-    from diamond.runtime.hub.imported.open import start_model
+    from diamond.runtime.extensions.external_models import front_ends
+    from diamond.runtime.extensions.external_models.imported.open import start_model
 
     parts = front_ends.convert_for_training(scheme, parts, has_own_data)
     task = start_model(make_task(parts), parts.model, scheme, options)

@@ -11,7 +11,7 @@ import jax
 import numpy as np
 from jax.extend.core import Jaxpr
 
-from diamond.compiler.compat import iter_inner_jaxprs
+from diamond.compiler.backend.compat import iter_inner_jaxprs
 from diamond.compiler.program.batches import split_examples
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import join_words
@@ -19,19 +19,22 @@ from diamond.dsl.vocabulary import CrossEntropy, Population, Table, Train
 from diamond.dsl.vocabulary.evaluation import is_lower_better
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.registry import term_name
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import LogFn, make_batch_shapes
-from diamond.runtime.data.python.user_datasets import FunctionDataset, count_held_out
-from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.dataset import LogFn, make_batch_shapes
+from diamond.runtime.core.data.python.user_datasets import (
+    FunctionDataset,
+    count_held_out,
+)
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.tasks.metrics import list_metrics
+from diamond.runtime.core.tasks.tracing import trace_model_state
+from diamond.runtime.core.training.engine import Engine
+from diamond.runtime.core.training.evaluation.site_metrics import find_named_losses
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.failures import DataError, InvalidSchemeError, format_reason
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tasks.metrics import list_metrics
-from diamond.runtime.tasks.tracing import trace_model_state
-from diamond.runtime.training.engine import Engine
-from diamond.runtime.training.evaluation.site_metrics import find_named_losses
-from diamond.runtime.training.session import Session
-from diamond.runtime.training.skipped_batches import NonFiniteError
 
 # If a Python function makes the batches, this many are read in advance. That reveals
 # batches of varying shapes, as when each is padded to its own longest example.
@@ -108,7 +111,7 @@ def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
     scans = session.data.fingerprint.scans
     if len(scans) < 2 or not isinstance(session.scheme.data, Table):
         return
-    from diamond.runtime.tables.sites import comparison
+    from diamond.runtime.extensions.tables.sites import comparison
 
     grave, _ = comparison.compare_sites(scans, session.scheme.data, note)
     for line in comparison.compare_flows(

@@ -1,19 +1,20 @@
 """Keeps the processes of a run, and all its starts, on the same pretrained weights.
 
-`hub/pretrained/pins.py` does the work, and is imported only for a scheme that needs it.
+`external_models/pretrained/pins.py` does the work, and is imported only for a scheme
+that needs it.
 """
 
 import os
 from collections.abc import Collection
 from pathlib import Path
 
-from diamond.dsl.vocabulary.hub.imported import LAYOUT_FILE, get_folder
+from diamond.dsl.vocabulary.external_models.imported import LAYOUT_FILE, get_folder
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model, get_adapter_folder
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.processes.peers import check_same_settings, fail_together
-from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
-from diamond.runtime.training.session import Session
+from diamond.runtime.base.processes.peers import check_same_settings, fail_together
+from diamond.runtime.base.storage.run_layout import RunDirectory, split_checkpoint
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.training.session import Session
 
 
 def has_base(scheme: Scheme, root: Path) -> bool:
@@ -32,7 +33,9 @@ def fetch_pretrained(
 ) -> None:
     """Fetches what this machine lacks of a model on the Hub, or raises `DataError`."""
     if find_hub_model(scheme):
-        from diamond.runtime.hub.pretrained.fetching import fetch_base
+        from diamond.runtime.extensions.external_models.pretrained.fetching import (
+            fetch_base,
+        )
 
         fetch_base(scheme, root, note, needs_weights=needs_weights)
 
@@ -41,7 +44,7 @@ def compare_pretrained(session: Session, note: LogFn) -> None:
     """Raises `SetupError` in all processes of a mesh unless their weights are equal."""
     if not has_base(session.scheme, session.root):
         return
-    from diamond.runtime.hub.pretrained import digests, pins
+    from diamond.runtime.extensions.external_models.pretrained import digests, pins
 
     base = digests.BaseWeights(session.scheme, session.root, note)
     with fail_together(session.peers):
@@ -50,7 +53,9 @@ def compare_pretrained(session: Session, note: LogFn) -> None:
     with fail_together(session.peers):
         pins.check_host(base, expected)
     if name := get_adapter_folder(session.scheme):
-        from diamond.runtime.hub.pretrained.peft_folder import list_peft_files
+        from diamond.runtime.extensions.external_models.pretrained.peft_folder import (
+            list_peft_files,
+        )
 
         files = list_peft_files(session.root, name).items()
         check_same_settings(
@@ -67,7 +72,7 @@ def check_pretrained(
     """
     if not has_base(session.scheme, session.root):
         return
-    from diamond.runtime.hub.pretrained import digests, pins
+    from diamond.runtime.extensions.external_models.pretrained import digests, pins
 
     base = digests.BaseWeights(session.scheme, session.root, no_log, unread)
     pins.check_host(base, pins.read_pin(run_dir))
@@ -88,7 +93,7 @@ def pin_pretrained(
     """
     if not has_base(session.scheme, session.root):
         return
-    from diamond.runtime.hub.pretrained import digests, pins
+    from diamond.runtime.extensions.external_models.pretrained import digests, pins
 
     base = digests.BaseWeights(session.scheme, session.root, note)
     pin = pins.pin_or_refuse if has_members else pins.pin_or_warn

@@ -20,30 +20,30 @@ from diamond.dsl.vocabulary.queries.regime import may_log_norm
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
-from diamond.runtime.assembly.explanation import list_disclosures
+from diamond.runtime.assembly.estimates.explanation import list_disclosures
 from diamond.runtime.assembly.methods import choose_default_checkpoint, open_batches
 from diamond.runtime.assembly.preflight import check_sites, preflight, try_evaluation
 from diamond.runtime.assembly.pretrained import pin_pretrained
-from diamond.runtime.checkpoints import abstract_state
-from diamond.runtime.checkpoints.identity import describe_student
-from diamond.runtime.console.progress import NoProgress, Progress
-from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.base.console.progress import NoProgress, Progress
+from diamond.runtime.base.processes.elastic import check_partition
+from diamond.runtime.base.processes.peers import fail_together
+from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.storage.run_layout import DISCLOSURES
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.checkpoints import abstract_state
+from diamond.runtime.core.checkpoints.identity import describe_student
+from diamond.runtime.core.data.python.user_datasets import count_held_out
+from diamond.runtime.core.training.engine import Backend
+from diamond.runtime.core.training.loop import train
+from diamond.runtime.core.training.metrics import MetricsCallback
+from diamond.runtime.core.training.result import TrainingResult
+from diamond.runtime.core.training.saving.run_directory import open_run
+from diamond.runtime.core.training.saving.run_store import RunStore, open_store
+from diamond.runtime.core.training.schedule import make_schedule
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.core.training.stack import open_engine
+from diamond.runtime.core.training.throughput import measure_example
 from diamond.runtime.devices import limit_kept_memory
-from diamond.runtime.homes import find_home
-from diamond.runtime.processes.elastic import check_partition
-from diamond.runtime.processes.peers import fail_together
-from diamond.runtime.storage.run_layout import DISCLOSURES
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.engine import Backend
-from diamond.runtime.training.loop import train
-from diamond.runtime.training.metrics import MetricsCallback
-from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.saving.run_directory import open_run
-from diamond.runtime.training.saving.run_store import RunStore, open_store
-from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.session import Session
-from diamond.runtime.training.stack import open_engine
-from diamond.runtime.training.throughput import measure_example
 
 
 def run_session(
@@ -110,7 +110,7 @@ def run_session(
     policies, limits, min_loss_steps = policies or {}, list[Any](), 1
     with fail_together(peers):
         if policies or scheme.policy:
-            from diamond.runtime.policy.enforcement import limit_run
+            from diamond.runtime.extensions.policy.enforcement import limit_run
 
             policies, limits, min_loss_steps = limit_run(
                 session, ledger_dir or out, policies
@@ -171,7 +171,7 @@ def run_session(
         limit_kept_memory(sum(x.nbytes for x in engine.frozen_tensors))
         store = open_store(session, run, progress.note, session.engine, engine)
         if lines := list_disclosures(session):
-            from diamond.runtime.policy.disclosure import describe_exchanges
+            from diamond.runtime.extensions.policy.disclosure import describe_exchanges
 
             store.meta[DISCLOSURES] = [*lines, *describe_exchanges(session)]
         if not session.regime.has_gradients:

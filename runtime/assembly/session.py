@@ -26,32 +26,35 @@ from diamond.dsl.vocabulary.scheme import student_of
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime import devices
 from diamond.runtime.assembly import loading, methods, models, pretrained
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.data.old_formats import Rules
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.python.user_arrays import FORMS
-from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.base.processes import ALONE, Peers, placement
+from diamond.runtime.base.processes.peers import (
+    check_same_settings,
+    fail_together,
+    share_links,
+)
+from diamond.runtime.base.storage.program_cache import close_cache_if_protected
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.data.old_formats import Rules
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.python.user_arrays import FORMS
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.tasks.lengths import convert_lengths
+from diamond.runtime.core.tasks.task import make_task
+from diamond.runtime.core.tasks.user_code.digests import Likeness, compare_code
+from diamond.runtime.core.tasks.user_code.model_inputs import CALL, describe_call
+from diamond.runtime.core.tasks.user_code.user_codec import (
+    check_own_codecs,
+    list_codec_code,
+)
+from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.core.training.options import check_options, count_mesh_devices
+from diamond.runtime.core.training.session import Session
 from diamond.runtime.failures import (
     InvalidSchemeError,
     SetupError,
     wrap_value_errors,
 )
-from diamond.runtime.processes import ALONE, Peers, placement
-from diamond.runtime.processes.peers import (
-    check_same_settings,
-    fail_together,
-    share_links,
-)
-from diamond.runtime.storage.program_cache import close_cache_if_protected
-from diamond.runtime.tasks.lengths import convert_lengths
-from diamond.runtime.tasks.task import make_task
-from diamond.runtime.tasks.user_code.digests import Likeness, compare_code
-from diamond.runtime.tasks.user_code.model_inputs import CALL, describe_call
-from diamond.runtime.tasks.user_code.user_codec import check_own_codecs, list_codec_code
-from diamond.runtime.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
-from diamond.runtime.training.options import check_options, count_mesh_devices
-from diamond.runtime.training.session import Session
 
 _NO_OVERLAP_MESSAGE = (
     "--overlap has no effect here: it needs `pipelined`, or `local` with a delay, over "
@@ -152,7 +155,7 @@ def open_session(
     # A private run draws each batch anew, and must store nothing about its files.
     if run_dir and regime.has_gradients and not scheme.train.privacy:
         # Checkpoints import Orbax, which is slow, and which no estimate needs.
-        from diamond.runtime.training.saving.places import read_place
+        from diamond.runtime.core.training.saving.places import read_place
 
         place = read_place(scheme, *(resumes or (run_dir, None)), peers)
         options = replace(options, rules=rules._replace(place=place))
@@ -163,7 +166,7 @@ def open_session(
     with wrap_value_errors():
         scheme = convert_lengths(scheme, data)
     if num_processes > 1:
-        from diamond.runtime.checkpoints.identity import describe_settings
+        from diamond.runtime.core.checkpoints.identity import describe_settings
 
         # The processes compare their settings now. During the setup of the devices, a
         # mismatch would cause an error that does not name its cause.

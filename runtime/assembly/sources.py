@@ -11,17 +11,21 @@ as tables do with the means of their columns, the kind needs a `Source` of its o
 from typing import Any
 
 from diamond.dsl.vocabulary.data import Chats, Data, Table
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.registry import check_implementations
-from diamond.runtime.data.dataset import Dataset
-from diamond.runtime.data.open import READERS, explain_missing_library, read_examples
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.python.user_datasets import restore_tree
-from diamond.runtime.data.sites import encodings
-from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.data.sites.partition import partition_dataset, to_rows
-from diamond.runtime.data.source import ScanFormat, Source
+from diamond.runtime.core.data.dataset import Dataset
+from diamond.runtime.core.data.open import (
+    READERS,
+    explain_missing_library,
+    read_examples,
+)
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.python.user_datasets import restore_tree
+from diamond.runtime.core.data.sites import encodings
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.data.sites.partition import partition_dataset, to_rows
+from diamond.runtime.core.data.source import ScanFormat, Source
 from diamond.runtime.failures import DataError
 
 
@@ -42,7 +46,7 @@ def find_source(config: Data) -> Source:
     if not isinstance(config, Table):
         return EXAMPLES
     with explain_missing_library("table", "pyarrow"):
-        from diamond.runtime.tables.sites.agreement import TABLES
+        from diamond.runtime.extensions.tables.sites.agreement import TABLES
     return TABLES
 
 
@@ -54,7 +58,7 @@ def find_scan_format(config: Data | None) -> ScanFormat:
     """
     if not isinstance(config, Table):
         return encodings.ENCODINGS
-    from diamond.runtime.tables.scans import TABLE_SCANS
+    from diamond.runtime.extensions.tables.scans import TABLE_SCANS
 
     return TABLE_SCANS
 
@@ -67,12 +71,16 @@ def _read(config: Any, options: ReadOptions) -> Dataset:
     """
     if isinstance(config, Chats):
         with explain_missing_library("chats", "Jinja, tokenizers and pyarrow"):
-            from diamond.runtime.hub.chats.dataset import open_chats
+            from diamond.runtime.extensions.external_models.chats.dataset import (
+                open_chats,
+            )
 
             data: Dataset = open_chats(config, options)
     else:
         if get_folder(options.model):
-            from diamond.runtime.hub.imported.folder import fit_to_model
+            from diamond.runtime.extensions.external_models.imported.folder import (
+                fit_to_model,
+            )
 
             config, options = fit_to_model(config, options)
         data = read_examples(config, options)
@@ -95,5 +103,5 @@ EXAMPLES = Source(_read, _deal, encodings.scan_encoding, encodings.agree)
 check_implementations(
     "data",
     (*READERS, Table, Chats, *PluginData.__subclasses__()),
-    "READERS of runtime/data/open.py",
+    "READERS of runtime/core/data/open.py",
 )

@@ -22,21 +22,24 @@ from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.vocabulary import Scheme, Text
-from diamond.runtime.buckets.bucket import NUM_THREADS, Entry
-from diamond.runtime.buckets.data_cache import list_named
-from diamond.runtime.buckets.folders import Folder
-from diamond.runtime.data.corpus import store, store_index
-from diamond.runtime.data.corpus.cases import report_cases
-from diamond.runtime.data.corpus.encoder import TextEncoder, read_vocabulary
-from diamond.runtime.data.corpus.sources import find_corpora, make_encoder
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.paths import stat_file
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.bucket_paths import find_copies
+from diamond.runtime.base.storage.caches import marks, rule, seals
+from diamond.runtime.base.system.background import (
+    map_in_background,
+    repeat_in_background,
+)
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.core.data.corpus import store, store_index
+from diamond.runtime.core.data.corpus.cases import report_cases
+from diamond.runtime.core.data.corpus.encoder import TextEncoder, read_vocabulary
+from diamond.runtime.core.data.corpus.sources import find_corpora, make_encoder
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.paths import stat_file
+from diamond.runtime.extensions.buckets.bucket import NUM_THREADS, Entry
+from diamond.runtime.extensions.buckets.data_cache import list_named
+from diamond.runtime.extensions.buckets.folders import Folder
 from diamond.runtime.failures import SetupError, as_data_error, wrap_os_errors
-from diamond.runtime.storage import files
-from diamond.runtime.storage.bucket_paths import find_copies
-from diamond.runtime.storage.caches import marks, rule, seals
-from diamond.runtime.system.background import map_in_background, repeat_in_background
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 # A tokenizer uses all cores by itself. With a second shard, they have work while the
 # first is on the network.

@@ -14,11 +14,11 @@ import numpy as np
 from matplotlib.backend_bases import FigureCanvasBase
 from PIL import Image  # a dependency of matplotlib
 
+from diamond.runtime.base.storage.outputs import check_replaceable
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.outputs import check_replaceable
 
 # Charts are recognized by their size and by the colour of their first curve or bar, as
-# `runtime.monitoring.plot` draws them. Earlier releases left no other mark.
+# `runtime.tools.monitoring.plot` draws them. Earlier releases left no other mark.
 PIXELS_PER_INCH, POINTS_PER_INCH = 200, 72
 BLUE = (0x00, 0x72, 0xB2)
 VECTOR_BLUE = re.compile(rb"#0072b2|\b0 0\.447\d* 0\.698")

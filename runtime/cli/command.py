@@ -13,13 +13,13 @@ from importlib import import_module
 
 import click
 
+from diamond.runtime.base.console.user_warnings import redirect_warnings
+from diamond.runtime.base.storage.program_cache import allow_cache
 from diamond.runtime.cli.gc_freeze import freeze_imports, skip_collection
 from diamond.runtime.cli.guard import exit_now, run_guarded
 from diamond.runtime.cli.output import ignore_write_errors, print_note
 from diamond.runtime.cli.tracebacks import capture_tracebacks
-from diamond.runtime.console.user_warnings import redirect_warnings
 from diamond.runtime.failures import PeerLostError
-from diamond.runtime.storage.program_cache import allow_cache
 
 CONTEXT_SETTINGS = {"help_option_names": ["-h", "--help"], "max_content_width": 88}
 
@@ -135,7 +135,7 @@ def diamondc() -> None:
     """
     context = click.get_current_context()
     if context.invoked_subcommand in _FETCHING_COMMANDS:
-        from diamond.runtime.assembly.homes import read_configs_from_hub
+        from diamond.runtime.assembly.run_storage import read_configs_from_hub
 
         context.with_resource(read_configs_from_hub(print_note))
 
@@ -157,9 +157,9 @@ def main() -> None:
         print_note("".join(tracebacks))
     # Only multi-process runs import `join`. If such a run fails, a normal exit would
     # block in JAX's shutdown, waiting for the other processes.
-    if exit_code and "diamond.runtime.processes.join" in sys.modules:
-        from diamond.runtime.processes.join import leave_cluster
-        from diamond.runtime.processes.peer_failure import report_native_log
+    if exit_code and "diamond.runtime.base.processes.join" in sys.modules:
+        from diamond.runtime.base.processes.join import leave_cluster
+        from diamond.runtime.base.processes.peer_failure import report_native_log
 
         report_native_log(exit_code, print_note)
         # Let the peers print their errors before the coordinator exits, unless one of

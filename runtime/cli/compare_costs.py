@@ -17,8 +17,10 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, shorten
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.base.console.tables import fit_table, wrap_lines
 from diamond.runtime.cli.output import print_error, print_json, print_note
-from diamond.runtime.comparison.variants import (
+from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.tools.comparison.variants import (
     Variant,
     VariantLoader,
     describe_exchange,
@@ -29,8 +31,6 @@ from diamond.runtime.comparison.variants import (
     label_variants,
     never_exchanges,
 )
-from diamond.runtime.console.tables import fit_table, wrap_lines
-from diamond.runtime.failures import InvalidSchemeError
 
 if TYPE_CHECKING:
     from diamond.compiler.cost.machine import Engine, Machine
@@ -145,11 +145,13 @@ def _plan_variant(
     check_support(scheme, "compare", InvalidSchemeError)
 
     from diamond.compiler.program.estimation.estimates import add_work_on
-    from diamond.runtime.assembly.homes import open_root
+    from diamond.runtime.assembly.estimates.calibration import find_machine
+    from diamond.runtime.assembly.run_storage import open_root
     from diamond.runtime.assembly.session import open_session
     from diamond.runtime.devices import keep_precision
-    from diamond.runtime.hub.pretrained.start import warn_of_missing_weights
-    from diamond.runtime.planning.calibration import find_machine
+    from diamond.runtime.extensions.external_models.pretrained.start import (
+        warn_of_missing_weights,
+    )
 
     root = open_root(data_root or Path(variant.file).parent, scheme, note)
     lacks_weights = warn_of_missing_weights(scheme, root, note)
@@ -170,7 +172,7 @@ def _read_costs(
 ) -> CostRow:
     from diamond.compiler.cost.step_time import estimate_step_time
     from diamond.compiler.program.explanation.explain import count_dense_bytes
-    from diamond.runtime.comparison.measures import choose_engine
+    from diamond.runtime.tools.comparison.measures import choose_engine
 
     if machine is None and engine == "actors":
         raise InvalidSchemeError(
@@ -209,7 +211,7 @@ def _plot_costs(
     path: Path,
 ) -> None:
     """Saves a bar chart of the rows whose cost in `unit` is known."""
-    from diamond.runtime.monitoring.plot import plot_bars
+    from diamond.runtime.tools.monitoring.plot import plot_bars
 
     axis = _label_axis(by_label.values())
     texts = {"\n".join(describe_links(scheme)) for scheme in schemes.values()} - {""}

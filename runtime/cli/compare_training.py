@@ -1,7 +1,7 @@
 """`diamondc compare --steps` and `--to`: trains several schemes, and prints the result.
 
-`runtime/comparison/` trains and measures them. This module gives it the processes and
-the journal.
+`runtime/tools/comparison/` trains and measures them. This module gives it the processes
+and the journal.
 """
 
 import functools
@@ -12,19 +12,19 @@ from typing import Any
 import click
 
 from diamond.compiler.cost.machine import Engine
+from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.base.storage.files import find_cache_directory
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.process import join_hosts
-from diamond.runtime.comparison.curves import Target
-from diamond.runtime.comparison.grid import Grid
-from diamond.runtime.comparison.identity import hash_plugins
-from diamond.runtime.comparison.journal import Journal, open_result
-from diamond.runtime.comparison.summary import format_summary, summarize, to_json
-from diamond.runtime.comparison.trials import Trainer
-from diamond.runtime.comparison.variants import Variant, VariantLoader
-from diamond.runtime.data.dataset import no_log
-from diamond.runtime.planning.calibration import find_machine
-from diamond.runtime.storage.files import find_cache_directory
-from diamond.runtime.training.trial import prepare_trials
+from diamond.runtime.core.data.dataset import no_log
+from diamond.runtime.core.training.trial import prepare_trials
+from diamond.runtime.tools.comparison.curves import Target
+from diamond.runtime.tools.comparison.grid import Grid
+from diamond.runtime.tools.comparison.identity import hash_plugins
+from diamond.runtime.tools.comparison.journal import Journal, open_result
+from diamond.runtime.tools.comparison.summary import format_summary, summarize, to_json
+from diamond.runtime.tools.comparison.trials import Trainer
+from diamond.runtime.tools.comparison.variants import Variant, VariantLoader
 
 JOURNAL = Path("runs/compare.jsonl")
 
@@ -73,7 +73,9 @@ def compare_training(
         if path:
             open_result(path, print_note).put(("result",), summary)
         if plot_path:
-            from diamond.runtime.monitoring.comparison_chart import plot_comparison
+            from diamond.runtime.tools.monitoring.comparison_chart import (
+                plot_comparison,
+            )
 
             plot_comparison(summary["picture"], plot_path, over)
 

@@ -11,7 +11,7 @@ import gc
 import sys
 from collections.abc import Iterator
 
-from diamond.compiler.collector import pause_collector
+from diamond.compiler.backend.collector import pause_collector
 
 
 @contextlib.contextmanager

@@ -19,6 +19,12 @@ import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.runtime import failures
+from diamond.runtime.base.system.libraries import (
+    LibraryError,
+    as_import_failure,
+    as_version_failure,
+)
+from diamond.runtime.base.system.plugin_errors import as_plugin_failure
 from diamond.runtime.cli.output import (
     get_exit_code,
     print_diagnostics,
@@ -26,12 +32,6 @@ from diamond.runtime.cli.output import (
     print_note,
 )
 from diamond.runtime.failures import Failure, RunError, RunInterruptedError, SetupError
-from diamond.runtime.system.libraries import (
-    LibraryError,
-    as_import_failure,
-    as_version_failure,
-)
-from diamond.runtime.system.plugin_errors import as_plugin_failure
 
 # EX_SOFTWARE in <sysexits.h>.
 BUG_EXIT_CODE = 70
@@ -150,7 +150,7 @@ def _as_failure(error: Exception) -> Failure | None:
     if device_failure := failures.as_device_failure(error):
         return device_failure
 
-    from diamond.runtime.processes.peer_failure import as_peer_failure
+    from diamond.runtime.base.processes.peer_failure import as_peer_failure
 
     if type(error) is SetupError and isinstance(error.__cause__, RuntimeError):
         # JAX also fails to find devices if a peer is lost while it lists them.

@@ -10,6 +10,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from diamond.runtime.base.storage.lock import find_owner
+from diamond.runtime.base.storage.sites import peek_at_record
+from diamond.runtime.base.storage.steps_at_risk import find_risk
+from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.cli.join_line import explain_join_lines, format_join_line
 from diamond.runtime.cli.own_site import name_site_directory
 from diamond.runtime.failures import SetupError
@@ -17,10 +21,6 @@ from diamond.runtime.federation.network.addresses import Address, parse_address
 from diamond.runtime.federation.network.authority import Authority, Move
 from diamond.runtime.federation.network.invitation import format_invitation
 from diamond.runtime.federation.network.site import find_key
-from diamond.runtime.storage.lock import find_owner
-from diamond.runtime.storage.sites import peek_at_record
-from diamond.runtime.storage.steps_at_risk import find_risk
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 VALID_DAYS = 14
 

@@ -17,9 +17,9 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.hardware import find_accelerator
 from diamond.dsl.vocabulary.queries.site_hardware import list_devices
-from diamond.runtime.storage.sites import peek_at_record
-from diamond.runtime.system.libraries import find_version
-from diamond.runtime.system.origin import find_pinned_url
+from diamond.runtime.base.storage.sites import peek_at_record
+from diamond.runtime.base.system.libraries import find_version
+from diamond.runtime.base.system.origin import find_pinned_url
 
 PROGRAM = "diamondc"
 _COMMON_EXTRAS = ("data", "sites")

@@ -22,19 +22,19 @@ from diamond.runtime.actors.check import check_host_count
 from diamond.runtime.actors.launch import launch_islands
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.actors.transports.processes import ProcessTransport
-from diamond.runtime.assembly.homes import open_root
+from diamond.runtime.assembly.run_storage import open_root
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.console.progress_bar import open_progress
+from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.storage import lock
+from diamond.runtime.base.system.extras import format_extra_command
+from diamond.runtime.base.system.plugin_errors import is_module_name
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
 from diamond.runtime.cli.options import list_given_options
 from diamond.runtime.cli.result import print_result
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.devices import check_tpus_unshared
 from diamond.runtime.failures import SetupError
-from diamond.runtime.homes import find_home
-from diamond.runtime.monitoring.tensorboard import tensorboard
-from diamond.runtime.storage import lock
-from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.system.plugin_errors import is_module_name
+from diamond.runtime.tools.monitoring.tensorboard import tensorboard
 
 
 def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:

@@ -10,7 +10,7 @@ import json
 import random
 from collections.abc import Iterable
 
-from diamond.runtime.system.extras import explain_missing_extra
+from diamond.runtime.base.system.extras import explain_missing_extra
 
 DOCUMENTS_PER_FILE = 1000
 SEPARATOR = "<eos>"

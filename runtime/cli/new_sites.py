@@ -1,7 +1,8 @@
 """The project of `diamondc new --model` for a local model, without `--chats`.
 
 Its scheme states the model and the machines, and leaves the layout to `diamondc plan`.
-That needs no more than a config. With conversations, `tuning/` plans the scheme too.
+That needs no more than a config. With conversations, `fine_tuning/` plans the scheme
+too.
 """
 
 import json
@@ -13,19 +14,21 @@ from pathlib import Path
 
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.syntax.formatter import format_text
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, read_settings
-from diamond.dsl.vocabulary.hub.hugging_face_keys import UnsupportedModelError
-from diamond.dsl.vocabulary.hub.imported import GRAPH_FILE
-from diamond.dsl.vocabulary.hub.names import is_hub_name
-from diamond.runtime.cli.new_templates import TEMPLATES, Files, read_template
-from diamond.runtime.cli.tuning.homes import (
+from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG, read_settings
+from diamond.dsl.vocabulary.external_models.hugging_face_keys import (
+    UnsupportedModelError,
+)
+from diamond.dsl.vocabulary.external_models.imported import GRAPH_FILE
+from diamond.dsl.vocabulary.external_models.names import is_hub_name
+from diamond.runtime.base.storage.files import to_local_path
+from diamond.runtime.cli.fine_tuning.site_machines import (
     Home,
     choose_precision,
     format_machines,
     list_cards,
 )
+from diamond.runtime.cli.new_templates import TEMPLATES, Files, read_template
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.files import to_local_path
 
 CONTEXT = 2048
 # A batch with this many rows for each site suits replicas and microbatches alike.
@@ -117,7 +120,7 @@ def locate_import(folder: Path, project: Path) -> str:
     to copy there, so it has to be in the project already.
     """
     # This import is slow, and other models do not need it.
-    from diamond.runtime.hub.imported.folder import read_folder
+    from diamond.runtime.extensions.external_models.imported.folder import read_folder
 
     if read_folder(folder).task != "language":
         raise SetupError(

@@ -11,17 +11,17 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme, Transformer
 from diamond.dsl.vocabulary.data import Chats, Text
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.base.storage.run_layout import STAGE, RunDirectory
 from diamond.runtime.cli.join_line import format_program
 from diamond.runtime.cli.output import print_note
-from diamond.runtime.storage.run_layout import STAGE, RunDirectory
 
 
 def print_next_steps(run_dir: Path, plugins: Sequence[str] = ()) -> None:
     """Writes the advice for a finished run's latest checkpoint to stderr."""
     # Deferred so that `diamondc --help` does not import JAX.
-    from diamond.runtime.hub.pretrained.omitted import OMITTED
+    from diamond.runtime.extensions.external_models.pretrained.omitted import OMITTED
 
     run = RunDirectory(run_dir)
     if is_stage := bool(run.final_model.list_saved_steps()):

@@ -13,10 +13,10 @@ import click
 from click.core import ParameterSource
 
 from diamond.dsl.needs import Option
+from diamond.runtime.base.storage.files import to_local_path
+from diamond.runtime.base.storage.visibility import is_listed
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli.output import print_note
-from diamond.runtime.storage.files import to_local_path
-from diamond.runtime.storage.visibility import is_listed
-from diamond.runtime.system.notes import as_warning
 
 
 class LocalPath(click.Path):
@@ -45,7 +45,7 @@ class RunToWrite(LocalPath):
 
     def to_path(self, value: str | os.PathLike[str]) -> Path:
         """Returns the directory, or its local copy."""
-        from diamond.runtime.assembly.homes import to_run_path
+        from diamond.runtime.assembly.run_storage import to_run_path
 
         return to_run_path(value)
 
@@ -55,7 +55,7 @@ class RunToRead(LocalPath):
 
     def to_path(self, value: str | os.PathLike[str]) -> Path:
         """Returns the directory, or its local copy."""
-        from diamond.runtime.assembly.homes import open_to_read
+        from diamond.runtime.assembly.run_storage import open_to_read
 
         return open_to_read(value, lambda text: print_note(as_warning(text)))
 
@@ -123,7 +123,7 @@ def _locate_configs(
     Checking a scheme already needs them, since they give the model's sizes.
     """
     if root is not None:
-        from diamond.runtime.assembly.homes import read_configs_from
+        from diamond.runtime.assembly.run_storage import read_configs_from
 
         context.with_resource(read_configs_from(root))
     return root

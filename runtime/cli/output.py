@@ -17,7 +17,7 @@ import click
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.diagnostics.source import Source
-from diamond.runtime.storage.bucket_paths import show_urls
+from diamond.runtime.base.storage.bucket_paths import show_urls
 
 UNREADABLE_FILE_CODE = "D001"
 MIN_WIDTH = 40
@@ -102,7 +102,7 @@ def print_diagnostics(diagnostics: Iterable[Diagnostic], source: Source | None) 
 
 def print_json(data: Any) -> None:
     """Writes a result to stdout as one line of JSON."""
-    from diamond.runtime.storage.untrusted_json import to_json_line
+    from diamond.runtime.base.storage.untrusted_json import to_json_line
 
     click.echo(show_urls(to_json_line(data)))
 

@@ -15,8 +15,8 @@ import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.failures import ChildExitError, RunInterruptedError
-from diamond.runtime.system.notes import NoteFn
 
 # `join` finds the process id of its `serve` in this variable.
 PARENT_ENV = "DIAMOND_SERVE_PID"

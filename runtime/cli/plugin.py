@@ -15,10 +15,10 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.base.system.plugin_errors import IMPORTED_PLUGINS, is_module_name
+from diamond.runtime.base.system.plugin_imports import add_folder, name_module
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import SetupError
-from diamond.runtime.system.plugin_errors import IMPORTED_PLUGINS, is_module_name
-from diamond.runtime.system.plugin_imports import add_folder, name_module
 
 PLUGIN_FILES_KEY = "diamond.plugins"
 

@@ -15,6 +15,10 @@ from typing import Any
 
 import click
 
+from diamond.runtime.base.processes import ALONE, Peers
+from diamond.runtime.base.processes.cluster import find_cluster
+from diamond.runtime.base.processes.heartbeat import Heartbeat
+from diamond.runtime.base.processes.peer_failure import die_with_parent, report_aborts
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure, report_reason
@@ -22,10 +26,6 @@ from diamond.runtime.cli.launch_options import DIAMONDC_ARGS
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.devices import choose_heap, claim_gpu_memory
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
-from diamond.runtime.processes import ALONE, Peers
-from diamond.runtime.processes.cluster import find_cluster
-from diamond.runtime.processes.heartbeat import Heartbeat
-from diamond.runtime.processes.peer_failure import die_with_parent, report_aborts
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class ProcessOptions:
         """
         if self.names_cluster:
             raise SetupError("--hosts starts its own processes: omit it to join others")
-        from diamond.runtime.supervisor import LaunchConfig, supervise
+        from diamond.runtime.base.supervisor import LaunchConfig, supervise
 
         supervise(
             LaunchConfig(
@@ -126,7 +126,7 @@ class ProcessOptions:
                 raise SetupError("--interface is only for runs with several processes")
             return ALONE
         with freeze_imports():
-            from diamond.runtime.processes.join import join_cluster
+            from diamond.runtime.base.processes.join import join_cluster
 
         choose_heap()
         report_aborts(heartbeat.set_exit_reason, exit_with_failure)

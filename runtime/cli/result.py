@@ -11,16 +11,16 @@ import click
 
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH
+from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.storage.sites import label_sites
 from diamond.runtime.cli.output import print_json, print_summary
-from diamond.runtime.homes import find_home
-from diamond.runtime.reports.sections import Section, format_cell, format_section
-from diamond.runtime.storage.sites import label_sites
+from diamond.runtime.tools.reports.sections import Section, format_cell, format_section
 
 if TYPE_CHECKING:
     from diamond.runtime.actors.result import IslandCounts
+    from diamond.runtime.core.training.result import TrainingResult
     from diamond.runtime.inference.sums import Findings
     from diamond.runtime.inference.trained_run import TrainedRun
-    from diamond.runtime.training.result import TrainingResult
 
 _NO_COUNTS = dict.fromkeys(("meetings", "lost_members", "dropped_gradients"))
 
@@ -74,7 +74,7 @@ def print_result(
 
 
 def _print_findings(findings: "Findings", run_dir: Path) -> None:
-    from diamond.runtime.reports.study import describe_findings
+    from diamond.runtime.tools.reports.study import describe_findings
 
     sections = list(describe_findings(findings))
     if findings.warnings:
@@ -114,8 +114,8 @@ def _summarize_result(
     result: "TrainingResult", wire_bytes: Mapping[str, float]
 ) -> dict[str, str]:
     """Returns the final summary by label. `wire_bytes` is per step, device and axis."""
-    from diamond.runtime.training.evaluation.site_metrics import find_worst_site
-    from diamond.runtime.training.metrics import format_metrics
+    from diamond.runtime.core.training.evaluation.site_metrics import find_worst_site
+    from diamond.runtime.core.training.metrics import format_metrics
 
     rows = {"steps": f"{result.steps:,}"}
     if result.loss is not None:

@@ -12,9 +12,12 @@ from typing import TYPE_CHECKING
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.runtime.base.storage.program_cache import (
+    allow_cache,
+    close_cache_if_protected,
+)
 from diamond.runtime.cli.output import print_diagnostics
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.program_cache import allow_cache, close_cache_if_protected
 
 if TYPE_CHECKING:
     from diamond.dsl.load import SourceMap
@@ -106,7 +109,11 @@ def warn_of_spent_budgets(
     if (privacy := scheme.train.privacy) is None:
         return ()
     from diamond.dsl.legality.finding import Finding
-    from diamond.runtime.privacy.ledger import Booking, locate_budget, read_ledger
+    from diamond.runtime.extensions.privacy.ledger import (
+        Booking,
+        locate_budget,
+        read_ledger,
+    )
 
     booking, warnings = Booking(privacy.epsilon, privacy.delta, 0, {}), []
     for path, policy in policies.items():

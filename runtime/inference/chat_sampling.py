@@ -3,11 +3,15 @@
 from collections.abc import Mapping
 
 from diamond.dsl.legality.finding import format_names
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.hub.pretrained.hugging_face import parse_json_without_code
-from diamond.runtime.hub.pretrained.pretrained_files import GENERATION_CONFIG
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data.dataset import LogFn
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    parse_json_without_code,
+)
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+    GENERATION_CONFIG,
+)
 from diamond.runtime.inference.decoders import Sampling
-from diamond.runtime.system.notes import as_warning
 
 # These are Ollama's defaults. They cut off the many unlikely tokens, of which a long
 # answer would otherwise draw a few.

@@ -24,21 +24,21 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.compat import use_fp32_products
+from diamond.compiler.backend.compat import use_fp32_products
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.parallelism.layers.online_softmax import split_heads
 from diamond.compiler.parallelism.layers.precision import fp32_einsum
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import Params, make_zeros
-from diamond.dsl.vocabulary.hub.hugging_face import count_positions
+from diamond.dsl.vocabulary.external_models.hugging_face import count_positions
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.core.models.adapters import is_adapter_param
+from diamond.runtime.core.models.functional import FunctionalModule
+from diamond.runtime.core.models.segments import map_activations
+from diamond.runtime.core.models.token_rows import find_tables
 from diamond.runtime.inference.placement import explain_full_device
-from diamond.runtime.models.adapters import is_adapter_param
-from diamond.runtime.models.functional import FunctionalModule
-from diamond.runtime.models.segments import map_activations
-from diamond.runtime.models.token_rows import find_tables
 
 # This many tokens of a prompt are computed in one pass, so that the weights are read
 # from memory once for all of them.

@@ -23,27 +23,36 @@ import numpy as np
 
 from diamond.compiler.parallelism.layers.packing import FORMATS
 from diamond.dsl.vocabulary.data import Chats, Text
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
-from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, Imported, get_folder
+from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG, SINGLE_FILE
+from diamond.dsl.vocabulary.external_models.imported import (
+    DOWNLOAD_FOLDER,
+    Imported,
+    get_folder,
+)
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.groups import find_group
-from diamond.runtime.console.user_warnings import warn_user
-from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.system.extras import format_extra_command
+from diamond.runtime.base.weights.lazy import show_progress
+from diamond.runtime.base.weights.safetensors import SUFFIX, Tensors, write_tensors
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.models.adapters import is_adapter_param
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    write_adapter,
+    write_files,
+    write_hugging_face,
+    write_peft,
+)
+from diamond.runtime.extensions.external_models.pretrained.start import TOKENIZER
+from diamond.runtime.extensions.privacy.promise import read_promise
 from diamond.runtime.failures import (
     Failure,
     InvalidSchemeError,
     SetupError,
     format_reason,
 )
-from diamond.runtime.hub.pretrained.hugging_face import (
-    write_adapter,
-    write_files,
-    write_hugging_face,
-    write_peft,
-)
-from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.inference import (
     export_files,
     export_peft,
@@ -57,11 +66,6 @@ from diamond.runtime.inference.predict import open_predictor
 from diamond.runtime.inference.sums import has_table, read_findings
 from diamond.runtime.inference.table_files import write_table
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
-from diamond.runtime.models.adapters import is_adapter_param
-from diamond.runtime.privacy.promise import read_promise
-from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.weights.lazy import show_progress
-from diamond.runtime.weights.safetensors import SUFFIX, Tensors, write_tensors
 
 DTYPES = {"fp32": np.float32, "bf16": ml_dtypes.bfloat16, "fp16": np.float16}
 MERGE_TARGETS = "rounded", "original"

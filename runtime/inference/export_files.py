@@ -9,16 +9,20 @@ from collections.abc import Mapping
 from typing import Any
 
 from diamond.dsl.vocabulary.data import Chats, Text, get_variables
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
-from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, LIBRARY_FILES, get_folder
-from diamond.runtime.data.old_formats import FORMAT_1_MARKER
-from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.hub.imported.folder import read_folder
-from diamond.runtime.hub.pretrained.hugging_face import (
+from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG
+from diamond.dsl.vocabulary.external_models.imported import (
+    KEPT_FOLDER,
+    LIBRARY_FILES,
+    get_folder,
+)
+from diamond.runtime.core.data.old_formats import FORMAT_1_MARKER
+from diamond.runtime.core.data.open import explain_missing_library
+from diamond.runtime.extensions.external_models.imported.folder import read_folder
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
     format_json,
     parse_json_without_code,
 )
-from diamond.runtime.hub.pretrained.pretrained_files import (
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
     GENERATION_CONFIG,
     GENERIC_TOKENIZER,
     ORIGIN_KEY,
@@ -27,7 +31,7 @@ from diamond.runtime.hub.pretrained.pretrained_files import (
     find_end_tokens,
     match_tokenizer,
 )
-from diamond.runtime.hub.pretrained.start import TOKENIZER
+from diamond.runtime.extensions.external_models.pretrained.start import TOKENIZER
 from diamond.runtime.inference.trained_run import TrainedRun
 
 TEMPLATE = "chat_template.jinja"
@@ -97,7 +101,9 @@ def find_end_token(run: TrainedRun, files: Mapping[str, bytes]) -> int | None:
     if TOKENIZER not in files:
         return None
     with explain_missing_library("chats", "jinja2"):
-        from diamond.runtime.hub.chats.end_token import find_turn_end
+        from diamond.runtime.extensions.external_models.chats.end_token import (
+            find_turn_end,
+        )
     return find_turn_end(files, get_variables(run.scheme.data))
 
 
@@ -127,7 +133,9 @@ def _remove_other_templates(files: dict[str, bytes]) -> dict[str, bytes]:
 
 def _name_end_token(files: dict[str, bytes], end_token: int) -> dict[str, bytes]:
     """Makes a token the tokenizer's `eos_token`, at which llama.cpp stops."""
-    from diamond.runtime.hub.chats import template  # This needs an extra.
+    from diamond.runtime.extensions.external_models.chats import (
+        template,  # This needs an extra.
+    )
 
     added = parse_json_without_code(files[TOKENIZER])["added_tokens"]
     new = next(token["content"] for token in added if token["id"] == end_token)

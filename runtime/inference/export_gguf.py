@@ -23,22 +23,27 @@ from numpy.typing import NDArray
 
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.data import Chats, get_variables
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, build_config
+from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG, build_config
 from diamond.dsl.vocabulary.models import Lora, Transformer
 from diamond.dsl.vocabulary.queries.base_model import name_base
 from diamond.dsl.vocabulary.queries.groups import TOKEN_ROWS
-from diamond.runtime.console.user_warnings import warn_user
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.hub.chats.template import read_settings
-from diamond.runtime.hub.pretrained.hugging_face import PEFT_PREFIX, convert_adapters
-from diamond.runtime.hub.pretrained.hugging_face_params import name_mixture
+from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.storage.files import open_atomic
+from diamond.runtime.base.storage.outputs import check_replaceable
+from diamond.runtime.base.weights.safetensors import Tensors
+from diamond.runtime.core.data.dataset import LogFn
+from diamond.runtime.core.models.adapters import is_adapter_param
+from diamond.runtime.extensions.external_models.chats.template import read_settings
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    PEFT_PREFIX,
+    convert_adapters,
+)
+from diamond.runtime.extensions.external_models.pretrained.hugging_face_params import (
+    name_mixture,
+)
 from diamond.runtime.inference import export_files, export_ollama, export_target
 from diamond.runtime.inference.original_base import open_originals
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.models.adapters import is_adapter_param
-from diamond.runtime.storage.files import open_atomic
-from diamond.runtime.storage.outputs import check_replaceable
-from diamond.runtime.weights.safetensors import Tensors
 
 # These are llama.cpp's names for the families of `transformers`.
 ARCHITECTURES = {

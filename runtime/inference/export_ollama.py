@@ -10,12 +10,16 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from diamond.dsl.vocabulary.data import Chats, get_variables
-from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.extensions.external_models.chats.template import ChatTemplate
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    parse_json_without_code,
+)
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+    find_end_tokens,
+)
+from diamond.runtime.extensions.external_models.pretrained.start import TOKENIZER
 from diamond.runtime.failures import DataError
-from diamond.runtime.hub.chats.template import ChatTemplate
-from diamond.runtime.hub.pretrained.hugging_face import parse_json_without_code
-from diamond.runtime.hub.pretrained.pretrained_files import find_end_tokens
-from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.inference.chat_sampling import read_chat_sampling
 from diamond.runtime.inference.ollama_template import translate_template
 from diamond.runtime.inference.trained_run import TrainedRun

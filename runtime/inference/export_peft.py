@@ -11,29 +11,34 @@ from dataclasses import replace
 from pathlib import Path
 
 from diamond.dsl.check.pretrained_files import find_missing_weights
-from diamond.dsl.vocabulary.hub.hugging_face import read_config
-from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, KEPT_FOLDER
-from diamond.dsl.vocabulary.hub.quantization import QUANTIZATION
+from diamond.dsl.vocabulary.external_models.hugging_face import read_config
+from diamond.dsl.vocabulary.external_models.imported import DOWNLOAD_FOLDER, KEPT_FOLDER
+from diamond.dsl.vocabulary.external_models.quantization import QUANTIZATION
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.groups import find_group
-from diamond.runtime.failures import DataError
-from diamond.runtime.hub.graphs.graph import GraphModel, iter_refs
-from diamond.runtime.hub.imported.folder import read_folder
-from diamond.runtime.hub.imported.layout import read_layout
-from diamond.runtime.hub.imported.open import read_graph
-from diamond.runtime.hub.pretrained.hugging_face import (
+from diamond.runtime.base.weights.lazy import Weights
+from diamond.runtime.core.models.token_rows import find_tables
+from diamond.runtime.extensions.external_models.graphs.graph import (
+    GraphModel,
+    iter_refs,
+)
+from diamond.runtime.extensions.external_models.imported.folder import read_folder
+from diamond.runtime.extensions.external_models.imported.layout import read_layout
+from diamond.runtime.extensions.external_models.imported.open import read_graph
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
     HEAD,
     PEFT_PREFIX,
     ROWS_SUFFIX,
     name_hub_base,
 )
-from diamond.runtime.hub.pretrained.hugging_face_params import map_params
-from diamond.runtime.hub.pretrained.omitted import find_imported
+from diamond.runtime.extensions.external_models.pretrained.hugging_face_params import (
+    map_params,
+)
+from diamond.runtime.extensions.external_models.pretrained.omitted import find_imported
+from diamond.runtime.failures import DataError
 from diamond.runtime.inference.export_target import read_origin
 from diamond.runtime.inference.merging import convert_weights
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.models.token_rows import find_tables
-from diamond.runtime.weights.lazy import Weights
 
 # A plain layer passes its weight to one of these operators.
 _LAYER_CALLS = "linear.", "addmm.", "permute.", "convolution."

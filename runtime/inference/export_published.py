@@ -2,7 +2,8 @@
 
 The export starts from the download that the imported folder keeps, and replaces only
 what the run has changed. All else is copied, such as an image encoder that the graph
-never had. `hub/imported/layout.py` maps the graph's tensors to the published ones.
+never had. `external_models/imported/layout.py` maps the graph's tensors to the
+published ones.
 """
 
 from pathlib import Path
@@ -12,21 +13,21 @@ import numpy as np
 
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.data import Chats
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, SINGLE_FILE
-from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, get_source
-from diamond.runtime.data.dataset import LogFn
+from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG, SINGLE_FILE
+from diamond.dsl.vocabulary.external_models.imported import KEPT_FOLDER, get_source
+from diamond.runtime.base.storage.untrusted_json import parse_json
+from diamond.runtime.base.weights import downloads, safetensors
+from diamond.runtime.base.weights.lazy import defer_mapped, show_progress
+from diamond.runtime.core.data.dataset import LogFn
+from diamond.runtime.extensions.external_models.file_names import DATA_ENDINGS
+from diamond.runtime.extensions.external_models.imported.download import Download
+from diamond.runtime.extensions.external_models.imported.folder import read_folder
+from diamond.runtime.extensions.external_models.imported.layout import read_layout
+from diamond.runtime.extensions.external_models.pretrained import hugging_face, omitted
+from diamond.runtime.extensions.external_models.pretrained.fetching import open_source
 from diamond.runtime.failures import DataError
-from diamond.runtime.hub.file_names import DATA_ENDINGS
-from diamond.runtime.hub.imported.download import Download
-from diamond.runtime.hub.imported.folder import read_folder
-from diamond.runtime.hub.imported.layout import read_layout
-from diamond.runtime.hub.pretrained import hugging_face, omitted
-from diamond.runtime.hub.pretrained.fetching import open_source
 from diamond.runtime.inference import export_torch, merging
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.storage.untrusted_json import parse_json
-from diamond.runtime.weights import downloads, safetensors
-from diamond.runtime.weights.lazy import defer_mapped, show_progress
 
 # The import and the run decide these settings of a classifier.
 _HEAD_KEYS = "architectures", "id2label", "label2id", "num_labels", "problem_type"

@@ -14,30 +14,49 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
-from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER, LAYOUT_FILE, get_folder
+from diamond.dsl.vocabulary.external_models.hugging_face import (
+    CONFIG,
+    INDEX_FILE,
+    SINGLE_FILE,
+)
+from diamond.dsl.vocabulary.external_models.imported import (
+    DOWNLOAD_FOLDER,
+    LAYOUT_FILE,
+    get_folder,
+)
 from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
-from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
-from diamond.runtime.hub.pretrained.digests import BaseWeights, has_weights
-from diamond.runtime.hub.pretrained.hugging_face import (
+from diamond.runtime.base.storage.caches.rule import CACHE_DIR
+from diamond.runtime.base.storage.files import remove_partials
+from diamond.runtime.base.storage.outputs import check_replaceable
+from diamond.runtime.base.weights.safetensors import (
+    READ_ERRORS,
+    read_index,
+    read_metadata,
+)
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.extensions.external_models.pretrained.digests import (
+    BaseWeights,
+    has_weights,
+)
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
     ADAPTER_CONFIG,
     ADAPTER_FILE,
     FILES_KEY,
     METADATA,
     parse_json_without_code,
 )
-from diamond.runtime.hub.pretrained.pins import STARTS, find_change, read_pin
-from diamond.runtime.hub.pretrained.pretrained_files import (
+from diamond.runtime.extensions.external_models.pretrained.pins import (
+    STARTS,
+    find_change,
+    read_pin,
+)
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
     ORIGIN_KEY,
     digest_starts,
     list_files,
 )
+from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.storage.caches.rule import CACHE_DIR
-from diamond.runtime.storage.files import remove_partials
-from diamond.runtime.storage.outputs import check_replaceable
-from diamond.runtime.weights.safetensors import READ_ERRORS, read_index, read_metadata
 
 Files = dict[str, bytes]  # The contents of small files, by name.
 # Settings of a base model's `config.json` that an export may change.

@@ -6,25 +6,27 @@ and timm need their config files too. A run keeps the model's graph and those fi
 from which this module restores what is missing.
 """
 
-from diamond.dsl.vocabulary.hub import imported
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
+from diamond.dsl.vocabulary.external_models import imported
+from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG
 from diamond.dsl.vocabulary.losses import (
     BinaryCrossEntropy,
     CrossEntropy,
     Huber,
     MeanSquaredError,
 )
-from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.hub.imported.folder import read_folder
-from diamond.runtime.hub.imported.open import read_graph
-from diamond.runtime.hub.pretrained.hugging_face import (
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.weights.safetensors import Tensors
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.extensions.external_models.imported.folder import read_folder
+from diamond.runtime.extensions.external_models.imported.open import read_graph
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
     format_json,
     parse_json_without_code,
 )
-from diamond.runtime.hub.pretrained.pretrained_files import decode_files
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+    decode_files,
+)
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.weights.safetensors import Tensors
 
 # A classifier's `problem_type` tells `transformers` which loss trains it further, and
 # whether a `pipeline` applies a softmax to its outputs, a sigmoid, or nothing.

@@ -13,9 +13,9 @@ import numpy as np
 from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.models.adapters import is_adapter_param
-from diamond.runtime.models.token_rows import find_tables
-from diamond.runtime.weights.lazy import Deferred, Index, Weights
+from diamond.runtime.base.weights.lazy import Deferred, Index, Weights
+from diamond.runtime.core.models.adapters import is_adapter_param
+from diamond.runtime.core.models.token_rows import find_tables
 
 
 def convert_weights(

@@ -24,14 +24,26 @@ from diamond.dsl.vocabulary.losses import Loss
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.dsl.vocabulary.sums import Factors
-from diamond.runtime.data import old_formats
-from diamond.runtime.data.array_dataset import cast_array
-from diamond.runtime.data.dataset import merge_dicts
-from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.data.python.user_arrays import FORMS, order_columns, read_forms
-from diamond.runtime.data.readers.arrays import BOOLEAN_INPUTS, READ_ERRORS
+from diamond.runtime.base.storage.caches.rule import CACHE_DIR
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data import old_formats
+from diamond.runtime.core.data.array_dataset import cast_array
+from diamond.runtime.core.data.dataset import merge_dicts
+from diamond.runtime.core.data.open import explain_missing_library
+from diamond.runtime.core.data.python.user_arrays import (
+    FORMS,
+    order_columns,
+    read_forms,
+)
+from diamond.runtime.core.data.readers.arrays import BOOLEAN_INPUTS, READ_ERRORS
+from diamond.runtime.core.tasks.user_code.user_metrics import FORWARD_ADVICE, Forward
+from diamond.runtime.extensions.external_models.imported.folder import (
+    choose_framing,
+    find_folder,
+)
+from diamond.runtime.extensions.tables import description as described
 from diamond.runtime.failures import DataError, as_data_error
-from diamond.runtime.hub.imported.folder import choose_framing, find_folder
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.inference.tree_inputs import (
     cast_like,
@@ -40,11 +52,6 @@ from diamond.runtime.inference.tree_inputs import (
     open_like_training,
     open_tree,
 )
-from diamond.runtime.storage.caches.rule import CACHE_DIR
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tables import description as described
-from diamond.runtime.tasks.user_code.user_metrics import FORWARD_ADVICE, Forward
 
 Array = NDArray[Any]
 Source = Any  # Paths, an array, or a tree or dataset of arrays.
@@ -231,8 +238,8 @@ def _read_arrays(file: Path, key: str | None = None) -> Any:
 
 def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewExamples:
     # These modules need the optional Pillow.
-    from diamond.runtime.data.readers.image_folders import select_images
-    from diamond.runtime.data.readers.pixels import decode_image, normalize_pixels
+    from diamond.runtime.core.data.readers.image_folders import select_images
+    from diamond.runtime.core.data.readers.pixels import decode_image, normalize_pixels
 
     paths = []
     notices: list[str] = []
@@ -283,19 +290,22 @@ def _read_table(
     run: TrainedRun, data: Table, source: Path, ids: Sequence[str]
 ) -> NewExamples:
     # These modules need the optional pyarrow.
-    from diamond.runtime.tables.files.columns import (
+    from diamond.runtime.extensions.tables.files.columns import (
         list_columns,
         match_columns,
         read_strings,
     )
-    from diamond.runtime.tables.files.pieces import make_exact
-    from diamond.runtime.tables.files.reading import Reading, open_new_rows
-    from diamond.runtime.tables.rows.cohort import drops_categories
-    from diamond.runtime.tables.rows.inputs import InputEncoder, read_new_rows
-    from diamond.runtime.tables.rows.layout import list_unfitted
-    from diamond.runtime.tables.rows.roles import check_logarithms
-    from diamond.runtime.tables.rows.text_column import open_text_column
-    from diamond.runtime.tables.scans import (
+    from diamond.runtime.extensions.tables.files.pieces import make_exact
+    from diamond.runtime.extensions.tables.files.reading import Reading, open_new_rows
+    from diamond.runtime.extensions.tables.rows.cohort import drops_categories
+    from diamond.runtime.extensions.tables.rows.inputs import (
+        InputEncoder,
+        read_new_rows,
+    )
+    from diamond.runtime.extensions.tables.rows.layout import list_unfitted
+    from diamond.runtime.extensions.tables.rows.roles import check_logarithms
+    from diamond.runtime.extensions.tables.rows.text_column import open_text_column
+    from diamond.runtime.extensions.tables.scans import (
         ColumnLayout,
         TableStats,
         lists_to_tuples,

@@ -12,9 +12,13 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from diamond.runtime.extensions.external_models.chats.sandbox import (
+    END_THINK,
+    MARK,
+    THINK,
+)
+from diamond.runtime.extensions.external_models.chats.template import ChatTemplate
 from diamond.runtime.failures import DataError
-from diamond.runtime.hub.chats.sandbox import END_THINK, MARK, THINK
-from diamond.runtime.hub.chats.template import ChatTemplate
 
 _SYSTEM, _TURN = f"{MARK}system", f"{MARK}turn"
 # Go's templates cannot trim or subtract. This one drops a byte of ASCII's white space

@@ -11,21 +11,28 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG
-from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, get_folder
-from diamond.dsl.vocabulary.hub.quantization import QUANTIZATION
+from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG
+from diamond.dsl.vocabulary.external_models.imported import KEPT_FOLDER, get_folder
+from diamond.dsl.vocabulary.external_models.quantization import QUANTIZATION
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.groups import find_group
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.base.weights.lazy import Weights
+from diamond.runtime.core.data.dataset import LogFn
+from diamond.runtime.extensions.external_models.imported.layout import read_layout
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    parse_json_without_code,
+)
+from diamond.runtime.extensions.external_models.pretrained.omitted import (
+    Omitted,
+    find_imported,
+)
+from diamond.runtime.extensions.external_models.pretrained.pins import read_pin
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+    decode_files,
+)
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.hub.imported.layout import read_layout
-from diamond.runtime.hub.pretrained.hugging_face import parse_json_without_code
-from diamond.runtime.hub.pretrained.omitted import Omitted, find_imported
-from diamond.runtime.hub.pretrained.pins import read_pin
-from diamond.runtime.hub.pretrained.pretrained_files import decode_files
 from diamond.runtime.inference import export_target
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.weights.lazy import Weights
 
 
 def restore_original_base(run: TrainedRun, note: LogFn) -> TrainedRun:

@@ -7,11 +7,11 @@ from typing import Any
 import jax
 
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.runtime.data.dataset import no_log
+from diamond.runtime.base.system.memory import find_host_memory
+from diamond.runtime.base.system.notes import NoteFn
+from diamond.runtime.base.weights.lazy import show_progress
+from diamond.runtime.core.data.dataset import no_log
 from diamond.runtime.failures import RunError, is_out_of_memory
-from diamond.runtime.system.memory import find_host_memory
-from diamond.runtime.system.notes import NoteFn
-from diamond.runtime.weights.lazy import show_progress
 
 
 def place_weights(tree: Any, device: Any = None, note: NoteFn = no_log) -> Any:

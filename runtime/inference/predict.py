@@ -13,11 +13,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.compat import use_fp32_products
+from diamond.compiler.backend.compat import use_fp32_products
 from diamond.compiler.parallelism.ensemble import average_predictions
 from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.step.lookups import find_host, make_row_finder, select_tables
-from diamond.dsl.vocabulary.hub.imported import Imported
+from diamond.dsl.vocabulary.external_models.imported import Imported
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy
 from diamond.dsl.vocabulary.parallelism import Rows
 from diamond.dsl.vocabulary.queries.experts import find_experts
@@ -25,7 +25,13 @@ from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.dsl.vocabulary.sums import Factors
-from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.base.weights.safetensors import Tensors
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.tasks.user_code.user_metrics import (
+    FORWARD_ADVICE,
+    Forward,
+    check_output_rows,
+)
 from diamond.runtime.failures import (
     DataError,
     Failure,
@@ -50,12 +56,6 @@ from diamond.runtime.inference.trained_run import (
     build_model,
     read_run,
 )
-from diamond.runtime.tasks.user_code.user_metrics import (
-    FORWARD_ADVICE,
-    Forward,
-    check_output_rows,
-)
-from diamond.runtime.weights.safetensors import Tensors
 
 BATCH_SIZE, MAX_IMPORTED_BATCH = 1024, 32
 

@@ -13,9 +13,9 @@ from typing import Any, BinaryIO
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.runtime.data.open import explain_missing_library
+from diamond.runtime.base.storage.outputs import check_replaceable
+from diamond.runtime.core.data.open import explain_missing_library
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.storage.outputs import check_replaceable
 
 # Maps the name of each output array to its column header. Other arrays are id columns.
 HEADERS = {

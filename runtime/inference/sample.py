@@ -16,14 +16,22 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diamond.dsl.vocabulary.data import Text, get_variables
-from diamond.dsl.vocabulary.hub.imported import PREPROCESSING_FILE
+from diamond.dsl.vocabulary.external_models.imported import PREPROCESSING_FILE
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.runtime.checkpoints.identity import read_saved_scheme
-from diamond.runtime.data.corpus import encoder
-from diamond.runtime.data.corpus.open import UNKNOWN_TOKENS
-from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.data.old_formats import find_rules
-from diamond.runtime.data.open import explain_missing_library
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints.identity import read_saved_scheme
+from diamond.runtime.core.data.corpus import encoder
+from diamond.runtime.core.data.corpus.open import UNKNOWN_TOKENS
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.data.old_formats import find_rules
+from diamond.runtime.core.data.open import explain_missing_library
+from diamond.runtime.extensions.external_models.file_names import ALLOWED_FILES
+from diamond.runtime.extensions.external_models.imported.folder import find_folder
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+    decode_files,
+    find_end_tokens,
+)
+from diamond.runtime.extensions.external_models.pretrained.start import TOKENIZER
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -32,13 +40,6 @@ from diamond.runtime.failures import (
     as_data_error,
     wrap_value_errors,
 )
-from diamond.runtime.hub.file_names import ALLOWED_FILES
-from diamond.runtime.hub.imported.folder import find_folder
-from diamond.runtime.hub.pretrained.pretrained_files import (
-    decode_files,
-    find_end_tokens,
-)
-from diamond.runtime.hub.pretrained.start import TOKENIZER
 from diamond.runtime.inference import served
 from diamond.runtime.inference.chat_sampling import read_chat_sampling
 from diamond.runtime.inference.decoders import (
@@ -52,7 +53,6 @@ from diamond.runtime.inference.decoders import (
 )
 from diamond.runtime.inference.placement import explain_full_device, place_weights
 from diamond.runtime.inference.trained_run import TrainedRun, build_model, read_run
-from diamond.runtime.storage.run_layout import RunDirectory
 
 # A tokenizer decodes a partial UTF-8 sequence to this character.
 INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
@@ -159,8 +159,12 @@ class Conversation:
         uses_adapters: bool = True,
     ) -> None:
         with explain_missing_library("chats", "jinja2"):
-            from diamond.runtime.hub.chats.end_token import find_turn_end
-            from diamond.runtime.hub.chats.template import ChatTemplate
+            from diamond.runtime.extensions.external_models.chats.end_token import (
+                find_turn_end,
+            )
+            from diamond.runtime.extensions.external_models.chats.template import (
+                ChatTemplate,
+            )
         run, self._decoder, text_format = _open_model(run_dir, uses_adapters, note)
         self._tokenizer, self._ends, files = text_format
         self._variables = get_variables(run.scheme.data)

@@ -17,11 +17,11 @@ import struct
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from diamond.runtime.data.dataset import LogFn, no_log
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.sites import BLOCKS_FIELD, peek_at_record
+from diamond.runtime.core.data.dataset import LogFn, no_log
 from diamond.runtime.failures import RunError
 from diamond.runtime.inference.decoders import Decoder, Sampling
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import BLOCKS_FIELD, peek_at_record
 
 HOW_TO_STAY = (
     "to ask its sites, repeat the run's `diamondc serve` with --stay, have each site "

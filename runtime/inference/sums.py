@@ -1,7 +1,8 @@
 """Rebuilds a fitted statistical model, for its tables, predictions and export.
 
 Such a model, a regression for example, *learns by sums* over the rows and not by
-gradient descent (`runtime/sums/`). Its checkpoint has all that the results need.
+gradient descent (`runtime/extensions/statistics/`). Its checkpoint has all that the
+results need.
 """
 
 import json
@@ -23,9 +24,22 @@ from diamond.dsl.vocabulary.sums import (
     get_description,
     learns_by_sums,
 )
-from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.data.sites.doubts import GAPS, read_doubts, read_gaps
-from diamond.runtime.data.sites.flow import read_flow
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
+from diamond.runtime.base.storage.untrusted_json import parse_json
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.data.sites.doubts import GAPS, read_doubts, read_gaps
+from diamond.runtime.core.data.sites.flow import read_flow
+from diamond.runtime.core.tasks.sums_contract import Arrays, Columns, Records
+from diamond.runtime.core.training.result import TrainingResult
+from diamond.runtime.core.training.saving.saved_weights import read_weights
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.extensions.statistics.build import make_sums
+from diamond.runtime.extensions.statistics.columns import COLUMNS, read_columns
+from diamond.runtime.extensions.statistics.passes import IS_DONE
+from diamond.runtime.extensions.statistics.regressions.design import Design
+from diamond.runtime.extensions.tables.values import make_sort_key
+from diamond.runtime.extensions.tables.wildcards import select_columns
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -34,19 +48,6 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.inference.new_examples import NewExamples, Outputs
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.storage import files
-from diamond.runtime.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
-from diamond.runtime.storage.untrusted_json import parse_json
-from diamond.runtime.sums.build import make_sums
-from diamond.runtime.sums.columns import COLUMNS, read_columns
-from diamond.runtime.sums.passes import IS_DONE
-from diamond.runtime.sums.regressions.design import Design
-from diamond.runtime.tables.values import make_sort_key
-from diamond.runtime.tables.wildcards import select_columns
-from diamond.runtime.tasks.sums_contract import Arrays, Columns, Records
-from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.saving.saved_weights import read_weights
-from diamond.runtime.training.session import Session
 
 BATCH_SIZE = 8192
 MAIN_TABLE = "table"

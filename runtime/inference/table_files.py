@@ -4,10 +4,10 @@ import csv
 import io
 from pathlib import Path
 
+from diamond.runtime.base.storage.outputs import check_replaceable
+from diamond.runtime.core.tasks.sums_contract import Records
 from diamond.runtime.failures import wrap_os_errors
 from diamond.runtime.inference.prediction_files import escape_formula
-from diamond.runtime.storage.outputs import check_replaceable
-from diamond.runtime.tasks.sums_contract import Records
 
 
 def write_table(records: Records, path: Path, command: str) -> None:

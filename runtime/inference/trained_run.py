@@ -21,45 +21,15 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.needs import Option
 from diamond.dsl.support import check_option_support
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary.hub.imported import KEPT_FOLDER, Imported
+from diamond.dsl.vocabulary.external_models.imported import KEPT_FOLDER, Imported
 from diamond.dsl.vocabulary.models import Clicks, Transformer
 from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.checkpoints.identity import PACKINGS, read_saved_scheme
-from diamond.runtime.console.user_warnings import warn_user
-from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.devices import resume_precision
-from diamond.runtime.failures import (
-    DataError,
-    InvalidSchemeError,
-    SetupError,
-    format_reason,
-)
-from diamond.runtime.hub.front_ends import (
-    convert_for_inference,
-    is_torch_module,
-)
-from diamond.runtime.hub.graphs.module import GraphModule
-from diamond.runtime.hub.imported.open import read_graph
-from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
-from diamond.runtime.inference.merging import convert_weights
-from diamond.runtime.models import functionalize, make_module_factory
-from diamond.runtime.models.adapters import (
-    adapt_model,
-    is_adapter_param,
-)
-from diamond.runtime.models.frozen_base import pack_base
-from diamond.runtime.models.functional import (
-    FunctionalModule,
-    ModuleFactory,
-    select_submodule,
-)
-from diamond.runtime.models.mixture import lift_capacity
-from diamond.runtime.storage import files
-from diamond.runtime.storage.program_cache import close_cache_if_protected
-from diamond.runtime.storage.run_layout import (
+from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.program_cache import close_cache_if_protected
+from diamond.runtime.base.storage.run_layout import (
     INPUTS_FILE,
     MAX_INPUTS_BYTES,
     STAGE,
@@ -67,18 +37,54 @@ from diamond.runtime.storage.run_layout import (
     format_step_name,
     split_checkpoint,
 )
-from diamond.runtime.storage.sites import explain_no_checkpoint, list_archived_at_sites
-from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.tasks.built_in import count_categories
-from diamond.runtime.tasks.user_code.user_parts import UserParts
-from diamond.runtime.training.evaluation.evaluations import find_best_step
-from diamond.runtime.training.metrics import read_evaluations
-from diamond.runtime.training.saving.saved_weights import (
+from diamond.runtime.base.storage.sites import (
+    explain_no_checkpoint,
+    list_archived_at_sites,
+)
+from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.weights.lazy import Weights
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.checkpoints.identity import PACKINGS, read_saved_scheme
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.models import functionalize, make_module_factory
+from diamond.runtime.core.models.adapters import (
+    adapt_model,
+    is_adapter_param,
+)
+from diamond.runtime.core.models.frozen_base import pack_base
+from diamond.runtime.core.models.functional import (
+    FunctionalModule,
+    ModuleFactory,
+    select_submodule,
+)
+from diamond.runtime.core.models.mixture import lift_capacity
+from diamond.runtime.core.tasks.built_in import count_categories
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.training.evaluation.evaluations import find_best_step
+from diamond.runtime.core.training.metrics import read_evaluations
+from diamond.runtime.core.training.saving.saved_weights import (
     find_narrow,
     open_weights,
 )
-from diamond.runtime.training.saving.start import measures_differently
-from diamond.runtime.weights.lazy import Weights
+from diamond.runtime.core.training.saving.start import measures_differently
+from diamond.runtime.devices import resume_precision
+from diamond.runtime.extensions.external_models.front_ends import (
+    convert_for_inference,
+    is_torch_module,
+)
+from diamond.runtime.extensions.external_models.graphs.module import GraphModule
+from diamond.runtime.extensions.external_models.imported.open import read_graph
+from diamond.runtime.extensions.external_models.pretrained.omitted import (
+    OMITTED,
+    Omitted,
+)
+from diamond.runtime.failures import (
+    DataError,
+    InvalidSchemeError,
+    SetupError,
+    format_reason,
+)
+from diamond.runtime.inference.merging import convert_weights
 
 UserModel = nnx.Module | ModuleFactory
 

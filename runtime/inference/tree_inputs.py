@@ -21,23 +21,23 @@ from diamond.compiler.step.batch_tree import (
     unflatten_batch,
 )
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.runtime.data.array_dataset import cast_array
-from diamond.runtime.data.python.user_arrays import (
+from diamond.runtime.core.data.array_dataset import cast_array
+from diamond.runtime.core.data.python.user_arrays import (
     ArrayForm,
     Forms,
     add_masks,
     read_forms,
 )
-from diamond.runtime.data.python.user_datasets import choose_dtypes
-from diamond.runtime.data.python.user_rows import (
+from diamond.runtime.core.data.python.user_datasets import choose_dtypes
+from diamond.runtime.core.data.python.user_rows import (
     Rows,
     find_template,
     is_map_style,
     open_rows,
 )
+from diamond.runtime.core.tasks.user_code.model_inputs import CALL, read_call
+from diamond.runtime.core.tasks.user_code.user_metrics import FORWARD_ADVICE, Forward
 from diamond.runtime.failures import DataError
-from diamond.runtime.tasks.user_code.model_inputs import CALL, read_call
-from diamond.runtime.tasks.user_code.user_metrics import FORWARD_ADVICE, Forward
 
 # Whether a tuple is a pair, whose parts are `x` and `y`, changes with its targets.
 _ALIASES = PAIR_NAMES | {name: index for index, name in PAIR_NAMES.items()}

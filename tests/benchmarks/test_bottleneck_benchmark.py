@@ -5,8 +5,8 @@ from collections import Counter
 
 from benchmarks.thin_links import bottleneck
 from benchmarks.thin_links.bottleneck import Trial
-from diamond.runtime.comparison.curves import NO_TARGET
-from diamond.runtime.comparison.journal import Journal
+from diamond.runtime.tools.comparison.curves import NO_TARGET
+from diamond.runtime.tools.comparison.journal import Journal
 
 
 def test_the_table_comes_from_equal_tuning_and_fresh_seeds(tmp_path, monkeypatch):

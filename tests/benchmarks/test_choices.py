@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 from benchmarks.planning.choices import report, rotation
 from benchmarks.planning.choices.situations import RIVALS, Situation
-from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.processes import ALONE
+from diamond.runtime.base.processes import ALONE
+from diamond.runtime.tools.comparison.journal import Journal
 
 SITUATION = Situation("text", 1e6, 0.0, RIVALS[:4], [1] * 4, [1] * 4, [0, 0, 1, 9])
 

@@ -26,7 +26,7 @@ from benchmarks.thin_links.frontier.tuning import (
     iter_tuning,
 )
 from diamond.dsl.vocabulary import Cast
-from diamond.runtime.comparison.curves import Target, count_steps_to, follow
+from diamond.runtime.tools.comparison.curves import Target, count_steps_to, follow
 
 BATCH = BATCHES[0]
 DDP, TORCHFT, SPARSELOCO, DIAMOND = (

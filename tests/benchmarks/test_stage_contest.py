@@ -12,7 +12,7 @@ from benchmarks.thin_links.frontier.contenders import FRESH_SEEDS
 from benchmarks.thin_links.stage_contest import report, trials
 from benchmarks.thin_links.stage_contest.results import Results
 from benchmarks.thin_links.stage_contest.trials import Pace, Run, Schedule, Trial
-from diamond.runtime.comparison.journal import Journal
+from diamond.runtime.tools.comparison.journal import Journal
 from tests.helpers.machines import needs_network
 
 

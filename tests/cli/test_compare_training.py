@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.comparison import trials
-from diamond.runtime.training.trial import Outcome
+from diamond.runtime.core.training.trial import Outcome
+from diamond.runtime.tools.comparison import trials
 
 TEXT = """\
 model mlp { width = 8; layers = 1 }

@@ -17,7 +17,10 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors import messages
 from diamond.runtime.actors.messages import encode_message
+from diamond.runtime.base.storage.event_log import EventLog
+from diamond.runtime.base.storage.sites import label_sites, write_presence
 from diamond.runtime.cli.commands import join as join_command
+from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import InvalidSchemeError, RunError, SetupError
 from diamond.runtime.federation.disclosure.statement import describe_run
 from diamond.runtime.federation.messages.protocol import DeclinedError, Piece
@@ -36,10 +39,7 @@ from diamond.runtime.federation.spec.inputs import read_tokenizer
 from diamond.runtime.federation.state.record import SiteFile, read_site_file
 from diamond.runtime.inference.sample import sample_text
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.storage.event_log import EventLog
-from diamond.runtime.storage.sites import label_sites, write_presence
-from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers import stages
 from tests.helpers.hubs import serving
 from tests.helpers.studies import (

@@ -13,20 +13,20 @@ import click
 import jax
 import pytest
 
-from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import estimate_message_seconds
 from diamond.compiler.program.attention import list_attention
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.base.processes import ALONE
+from diamond.runtime.base.processes.layout import check_process_count
 from diamond.runtime.cli.process import ProcessOptions
-from diamond.runtime.console.progress import NoProgress
 from diamond.runtime.devices import keep_precision
-from diamond.runtime.doctor import examination, hardware, training
-from diamond.runtime.doctor.report import Result, redact
-from diamond.runtime.planning.calibration import find_machine
-from diamond.runtime.processes import ALONE
-from diamond.runtime.processes.layout import check_process_count
+from diamond.runtime.tools.doctor import examination, hardware, training
+from diamond.runtime.tools.doctor.report import Result, redact
 from tests.helpers.launching import environment
 
 DOCTOR = [sys.executable, "-m", "diamond.runtime.cli", "doctor", "--format", "json"]
@@ -264,7 +264,9 @@ def test_an_accelerator_that_jax_does_not_use_fails_it(examine, monkeypatch, pro
 
 def test_cudnn_for_two_versions_of_cuda_fails_it(monkeypatch):
     installed = {"nvidia-cudnn-cu13": "9.24"}
-    monkeypatch.setattr("diamond.runtime.system.libraries.find_version", installed.get)
+    monkeypatch.setattr(
+        "diamond.runtime.base.system.libraries.find_version", installed.get
+    )
     assert hardware.describe_devices(jax.devices(), ALONE).verdict == "passed"
     installed["nvidia-cudnn-cu12"] = "9.29"
     result = hardware.describe_devices(jax.devices(), ALONE)
@@ -352,7 +354,7 @@ def test_sound_devices_pass(call, tmp_path, options):
 
 FAULTS = """
 import os, threading
-from diamond.runtime.doctor import examination
+from diamond.runtime.tools.doctor import examination
 check_training = examination.check_training
 
 def check(name, *args):
@@ -436,7 +438,7 @@ def test_progress_stays_out_of_a_file_that_also_has_the_report(call, monkeypatch
     joined = []
     monkeypatch.setattr(ProcessOptions, "join", lambda *_: joined.append(1) or ALONE)
     monkeypatch.setattr("os.path.sameopenfile", lambda *_: not joined)
-    monkeypatch.setattr("diamond.runtime.console.progress_bar.open_progress", None)
+    monkeypatch.setattr("diamond.runtime.base.console.progress_bar.open_progress", None)
     code, out, _ = call("doctor", "--only", "product")
     assert code == 0 and joined and "passed" in out
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from diamond.runtime.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.failures import DataError
 
 DIGITS = "model mlp { layers = 0 }\ndata digits { batch = 64 }\n"

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.base.storage.lock import find_owner
 from diamond.runtime.cli import invitations, own_site
 from diamond.runtime.cli.commands import join as join_command
 from diamond.runtime.cli.next_steps import describe_next_steps
@@ -19,14 +20,13 @@ from diamond.runtime.failures import ChildExitError, SetupError
 from diamond.runtime.federation.network.addresses import parse_address
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
-from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.network.invitation import (
     format_invitation,
     read_invitation,
 )
+from diamond.runtime.federation.network.server import Hub
 from diamond.runtime.federation.network.site import enroll
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.storage.lock import find_owner
+from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers.launching import environment, is_there
 from tests.helpers.model_folders import write_chat_project
 from tests.helpers.stand_in_hub import serve_hub

@@ -14,6 +14,10 @@ from diamond.dsl.load import load_text
 from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.actors.protocol import Ready
 from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.base.storage.event_log import EventLog
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.sites import read_presence, write_presence
+from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation.coordinator.roster import Roster
 from diamond.runtime.federation.messages.expectations import expect_done
@@ -28,11 +32,7 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network import frames
 from diamond.runtime.federation.network.arrivals import Arrivals
 from diamond.runtime.federation.site.stages import step_times
-from diamond.runtime.reports.run import report_run
-from diamond.runtime.storage.event_log import EventLog
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import read_presence, write_presence
-from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.tools.reports.run import report_run
 from tests.helpers.gateways import make_gateway
 from tests.helpers.stages import write_scheme
 

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 from pytest import approx
 
+from diamond.compiler.actors.stages.cut import cut_model
+from diamond.compiler.actors.stages.program import plan_stage
 from diamond.compiler.cost.machine import look_up_machine
-from diamond.compiler.islands.stages.cut import cut_model
-from diamond.compiler.islands.stages.program import plan_stage
 from diamond.compiler.plan.transports import FRAME_RATIO
 from diamond.compiler.program.peak_memory import count_state_bytes
 from diamond.dsl.diagnostics.source import Source
@@ -24,13 +24,16 @@ from diamond.dsl.load import load_text
 from diamond.runtime.actors.messages import encode_message
 from diamond.runtime.actors.rounds.teams import Teams
 from diamond.runtime.actors.stages import step
+from diamond.runtime.assembly.estimates.stages import (
+    find_runnable_stages,
+    report_stages,
+)
 from diamond.runtime.assembly.session import open_joined_session
-from diamond.runtime.assembly.stages import find_runnable_stages, report_stages
-from diamond.runtime.models import initial_noise
-from diamond.runtime.planning.decisions import list_decisions, sort_decisions
-from diamond.runtime.planning.goals import Goal
-from diamond.runtime.planning.planner import search_file
-from diamond.runtime.planning.stages import find_planned_stages, list_cuts
+from diamond.runtime.core.models import initial_noise
+from diamond.runtime.tools.autoconfig.decisions import list_decisions, sort_decisions
+from diamond.runtime.tools.autoconfig.goals import Goal
+from diamond.runtime.tools.autoconfig.planner import search_file
+from diamond.runtime.tools.autoconfig.stages import find_planned_stages, list_cuts
 from tests.helpers import compilers, stages
 
 A100 = look_up_machine("a100", "fp32")
@@ -101,7 +104,8 @@ def test_text_and_json_have_the_same_stages_and_a_large_one_is_warned_of(
 
     sizes = sorted(row["peak_bytes"] for row in rows)
     monkeypatch.setattr(
-        "diamond.runtime.assembly.stages.count_usable_bytes", lambda name: sizes[0]
+        "diamond.runtime.assembly.estimates.stages.count_usable_bytes",
+        lambda name: sizes[0],
     )
     _, text, err = call("explain", file)
     section = text.split("`launch --engine actors --hosts 2`")[1]

@@ -11,12 +11,12 @@ import pytest
 from PIL import Image
 
 import diamond
-from diamond.runtime.hub.imported import importing
-from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.weights.safetensors import read_tensors, write_tensors
+from diamond.runtime.base.system.extras import format_extra_command
+from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
+from diamond.runtime.extensions.external_models.imported import importing
 from tests.helpers.model_folders import make_tokenizer
 from tests.helpers.stand_in_hub import serve_hub
-from tests.runtime.hub.graphs.architectures import BLOCKS, TOKENS
+from tests.runtime.extensions.external_models.graphs.architectures import BLOCKS, TOKENS
 
 TEXTS = ["red rose", "blue sky blue", "rose", "sky sky red blue sky rose red blue"]
 SIZES = BLOCKS | {"num_hidden_layers": 1, "initializer_range": 0.3}

@@ -10,11 +10,11 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.extensions.external_models.graphs.operators.table import OPERATORS
+from diamond.runtime.extensions.external_models.imported.importing import import_folder
 from diamond.runtime.failures import SetupError
-from diamond.runtime.hub.graphs.operators.table import OPERATORS
-from diamond.runtime.hub.imported.importing import import_folder
 from tests.helpers.model_folders import WORDS, make_tokenizer
-from tests.runtime.hub.graphs.mixtures import make_mixture
+from tests.runtime.extensions.external_models.graphs.mixtures import make_mixture
 
 torch = pytest.importorskip("torch", reason="needs torch")
 hf = pytest.importorskip("transformers", reason="needs transformers")

@@ -11,16 +11,16 @@ import time
 
 import pytest
 
+from diamond.runtime.base.storage.lock import find_owner
+from diamond.runtime.base.storage.sites import BLOCKS_FIELD, RECORD_FILE
+from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.cli.commands import invite
+from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.invitation import read_invitation
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.storage.lock import find_owner
-from diamond.runtime.storage.sites import BLOCKS_FIELD, RECORD_FILE
-from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.training.saving.run_directory import open_run
 
 
 def serve(run_dir, address="a.example:7000"):

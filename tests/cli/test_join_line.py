@@ -9,10 +9,10 @@ import sys
 import pytest
 
 from diamond.dsl.load import load_stored
+from diamond.runtime.base.storage.sites import RECORD_FILE
+from diamond.runtime.base.system import origin
 from diamond.runtime.cli import join_line
 from diamond.runtime.cli.next_steps import describe_next_steps
-from diamond.runtime.storage.sites import RECORD_FILE
-from diamond.runtime.system import origin
 
 COMMIT = "c0" * 20
 DIGEST = "ab" * 32

@@ -7,11 +7,11 @@ import sys
 
 import pytest
 
+from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.commands.launch import SCHEDULERS
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.failures import SetupError
-from diamond.runtime.system.extras import format_extra_command
 from tests.helpers.launching import pretend_tpus
 
 TEXT = """\
@@ -167,8 +167,8 @@ def test_a_run_takes_the_memory_that_explain_and_plan_count_on(
     from jaxlib.xla_client import generate_pjrt_gpu_plugin_options
 
     from diamond.dsl.load import load_text
-    from diamond.runtime.planning.calibration import find_machine
-    from diamond.runtime.targets import describe_fit
+    from diamond.runtime.assembly.estimates.calibration import find_machine
+    from diamond.runtime.base.targets import describe_fit
 
     def start_backend(*_, **__):
         raise SetupError(str(generate_pjrt_gpu_plugin_options()["memory_fraction"]))

@@ -7,14 +7,14 @@ import sys
 
 import pytest
 
+from diamond.runtime.base.storage.packet_loss import read_packet_loss
 from diamond.runtime.cli.commands import join as join_command
+from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network import stream, uplink
 from diamond.runtime.federation.network.site import Connection
 from diamond.runtime.federation.network.sockets import PacketCounts, Socket
 from diamond.runtime.federation.site import join
-from diamond.runtime.storage.packet_loss import read_packet_loss
-from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.hubs import TIMEOUT, allow, serving
 from tests.helpers.transports import wait_until
 

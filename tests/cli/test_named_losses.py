@@ -6,7 +6,7 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.syntax.printer import format_term
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.monitoring.curves import read_curve
+from diamond.runtime.tools.monitoring.curves import read_curve
 from tests.helpers.launching import launch
 
 SCHEME = """

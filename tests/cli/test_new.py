@@ -15,10 +15,10 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.support import list_objections
+from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.cli.command import LazyGroup
 from diamond.runtime.cli.new_templates import TEMPLATES
 from diamond.runtime.federation.spec.check import check_site_scheme
-from diamond.runtime.system.extras import format_extra_command
 from tests.helpers.imported import write_model
 from tests.helpers.model_folders import write_chat_model
 

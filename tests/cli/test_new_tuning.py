@@ -12,16 +12,16 @@ import diamond
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Transformer
-from diamond.dsl.vocabulary.hub.hugging_face import build_config
+from diamond.dsl.vocabulary.external_models.hugging_face import build_config
 from diamond.dsl.vocabulary.phases import Epochs
-from diamond.runtime.cli.tuning import fit, length
-from diamond.runtime.cli.tuning.homes import format_machines, parse_homes
-from diamond.runtime.cli.tuning.length import Conversations, Length, choose_context
-from diamond.runtime.cli.tuning.model import BaseModel
-from diamond.runtime.cli.tuning.names import parse_model
+from diamond.runtime.cli.fine_tuning import fit, length
+from diamond.runtime.cli.fine_tuning.length import Conversations, Length, choose_context
+from diamond.runtime.cli.fine_tuning.model import BaseModel
+from diamond.runtime.cli.fine_tuning.names import parse_model
+from diamond.runtime.cli.fine_tuning.site_machines import format_machines, parse_homes
+from diamond.runtime.extensions.external_models.chats.template import PLAIN
+from diamond.runtime.extensions.external_models.pretrained.shards import find_hub_shards
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.hub.chats.template import PLAIN
-from diamond.runtime.hub.pretrained.shards import find_hub_shards
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
 from tests.helpers.model_folders import split_weights, write_chat_model
 from tests.helpers.stand_in_hub import serve_hub

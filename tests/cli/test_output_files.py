@@ -12,8 +12,8 @@ from matplotlib.figure import Figure
 from PIL import Image
 
 import diamond
+from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
 from diamond.runtime.failures import SetupError
-from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 
 CLASSES = ("=1+1", "class", "-é")
 NEW = "key,x,ward\n@a,0,a\nb,1,z\n-3,2,z\n"

@@ -11,7 +11,7 @@ import pytest
 import diamond
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
-from diamond.runtime.sweeps import search
+from diamond.runtime.tools.sweeps import search
 from tests.helpers.launching import launch
 from tests.helpers.studies import Consortium, write_scheme
 

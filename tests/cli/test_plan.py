@@ -8,10 +8,10 @@ import shlex
 import pytest
 
 from diamond.dsl.load import load_scheme
-from diamond.runtime.comparison import trials
-from diamond.runtime.planning import decisions, planner
-from diamond.runtime.planning.priors import EXACT, Penalty
-from diamond.runtime.training.trial import Outcome
+from diamond.runtime.core.training.trial import Outcome
+from diamond.runtime.tools.autoconfig import decisions, planner
+from diamond.runtime.tools.autoconfig.priors import EXACT, Penalty
+from diamond.runtime.tools.comparison import trials
 
 FILE = """\
 # Two sites.

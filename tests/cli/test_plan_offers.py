@@ -11,11 +11,11 @@ from diamond.dsl.holes import fill_holes
 from diamond.dsl.load import load_scheme, load_text
 from diamond.dsl.syntax.source_file import read_source
 from diamond.dsl.vocabulary import Transformer
-from diamond.dsl.vocabulary.hub.hugging_face import build_config
+from diamond.dsl.vocabulary.external_models.hugging_face import build_config
 from diamond.runtime.cli.command import diamondc
-from diamond.runtime.planning import decisions
-from diamond.runtime.planning.offers import list_changes
-from diamond.runtime.planning.planner import load_any
+from diamond.runtime.tools.autoconfig import decisions
+from diamond.runtime.tools.autoconfig.offers import list_changes
+from diamond.runtime.tools.autoconfig.planner import load_any
 
 FILE = "p/p.diamond"
 # Its 4 billion parameters take 8 GiB in bf16, and 2.3 GiB in NF4.

@@ -7,9 +7,9 @@ import sys
 import pytest
 
 import diamond
-from diamond.runtime.monitoring.curves import Point, read_curve
-from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.base.system.extras import format_extra_command
+from diamond.runtime.core.training.saving.run_directory import open_run
+from diamond.runtime.tools.monitoring.curves import Point, read_curve
 
 
 @pytest.fixture
@@ -123,7 +123,9 @@ def test_what_cannot_be_drawn(call, folder, tmp_path):
 
 def test_it_names_the_extra_that_is_missing(call, folder, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
-    monkeypatch.delitem(sys.modules, "diamond.runtime.monitoring.plot", raising=False)
+    monkeypatch.delitem(
+        sys.modules, "diamond.runtime.tools.monitoring.plot", raising=False
+    )
     code, _, err = call("plot", folder, "--to", "runs.png")
     assert code == 2
     assert format_extra_command("plot") in err

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.runtime.base.system.plugin_errors import list_plugin_files
 from diamond.runtime.cli import launch_options
-from diamond.runtime.comparison.identity import hash_plugins
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.protocol import check_plugins, digest_plugins
-from diamond.runtime.system.plugin_errors import list_plugin_files
+from diamond.runtime.tools.comparison.identity import hash_plugins
 
 EXAMPLES = Path(__file__).parent.parent.parent / "examples"
 WORDS = """\
@@ -283,7 +283,7 @@ def test_the_module_of_an_example_trains_from_a_file_as_from_python(
 
 
 def test_a_launched_script_takes_no_plugin(call, monkeypatch):
-    monkeypatch.setattr("diamond.runtime.supervisor.supervise", lambda *_: None)
+    monkeypatch.setattr("diamond.runtime.base.supervisor.supervise", lambda *_: None)
     code, _, err = call("launch", "train.py", "--hosts", "2", "--plugin", "words.py")
     assert code == 2 and "--plugin is only for schemes: import" in err
 

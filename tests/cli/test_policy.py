@@ -58,7 +58,7 @@ def test_a_run_goes_on_another_day(call, scheme, policy, tmp_path, monkeypatch):
     assert "allows 3.91 KiB a day" in err
     assert "the checkpoint of step 3 is kept" in err
     assert call(*arguments)[0] == 3
-    monkeypatch.setattr("diamond.runtime.policy.ledger.DAY_SECONDS", 0)
+    monkeypatch.setattr("diamond.runtime.extensions.policy.ledger.DAY_SECONDS", 0)
     code, _, err = call(*arguments)
     assert code == 0
     assert "resuming from the checkpoint of step 3" in err

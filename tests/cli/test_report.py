@@ -15,7 +15,7 @@ import pytest
 from PIL import Image
 
 import diamond
-from diamond.runtime.system.extras import format_extra_command
+from diamond.runtime.base.system.extras import format_extra_command
 from tests.helpers.islands import fp64  # noqa: F401
 from tests.helpers.studies import TABLE, Consortium, write_scheme
 

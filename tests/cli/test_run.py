@@ -5,8 +5,8 @@ import os
 
 import pytest
 
+from diamond.runtime.base.storage.lock import hold_lock
 from diamond.runtime.failures import RunInterruptedError
-from diamond.runtime.storage.lock import hold_lock
 
 
 def test_run_ends_with_one_json_object(call, scheme, tmp_path):

@@ -5,8 +5,8 @@ from flax import nnx
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.experts import find_experts
-from diamond.runtime.models import make_module_factory
-from diamond.runtime.models.adapters import add_adapters
+from diamond.runtime.core.models import make_module_factory
+from diamond.runtime.core.models.adapters import add_adapters
 
 MODEL = "model transformer {{ layers = 2; width = 8; heads = 2; context = 4; {} }}\n"
 DATA = "data text { batch = 8 }\n"

@@ -9,12 +9,12 @@ import sys
 import pytest
 
 from diamond.dsl.vocabulary.evaluation import Patience
+from diamond.runtime.base.storage.lock import RESTART_LOCK, hold_lock
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.sites import BLOCKS_FIELD
+from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.storage.lock import RESTART_LOCK, hold_lock
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import BLOCKS_FIELD
-from diamond.runtime.training.saving.run_directory import open_run
 from tests.cli.test_commands import HEAVY, IMPORTED
 
 RECORDS = [

@@ -13,10 +13,10 @@ import jax
 import pytest
 
 from diamond.dsl.vocabulary import Choice
-from diamond.runtime.checkpoints import CheckpointReader
-from diamond.runtime.sweeps import search, slices
-from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.training.saving.saved_weights import read_weights
+from diamond.runtime.base.system.extras import format_extra_command
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.training.saving.saved_weights import read_weights
+from diamond.runtime.tools.sweeps import search, slices
 
 TEXT = """\
 model mlp { width = 8; layers = 1 }
@@ -260,7 +260,7 @@ def test_a_population_is_sent_to_run(call):
 
 
 def test_optuna_is_asked_for_by_its_extra(call, monkeypatch):
-    monkeypatch.setitem(sys.modules, "diamond.runtime.sweeps.proposals", None)
+    monkeypatch.setitem(sys.modules, "diamond.runtime.tools.sweeps.proposals", None)
     Path("a.diamond").write_text(f"{TEXT}vary {{ {LR} = [1] }}\n")
     code, _, err = call("sweep", "a.diamond")
     assert (code, format_extra_command("sweep") in err) == (2, True)

@@ -3,7 +3,7 @@
 import pytest
 
 from diamond.runtime.cli.commands.sweep import sweep
-from diamond.runtime.planning.goals import Goal
+from diamond.runtime.tools.autoconfig.goals import Goal
 
 
 @pytest.mark.parametrize(

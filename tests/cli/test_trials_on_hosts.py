@@ -82,7 +82,7 @@ def test_trials_pause_and_end_as_in_one_process(alone):
     assert statuses == {"finished", "pruned", "diverged", "failed"}
     # Every slice ends at its first chance.
     Path("short.py").write_text(
-        "from diamond.runtime.sweeps.slices import Slice\n"
+        "from diamond.runtime.tools.sweeps.slices import Slice\n"
         "Slice._should_pause = lambda self, step: step == 4 and not self._peers.rank"
     )
     assert_same_trials(on_hosts("sweep", "--plugin=short.py"), expected)
@@ -112,7 +112,7 @@ def test_a_sweep_goes_on_after_ctrl_c_and_a_lost_process(alone):
 def test_a_trial_that_fails_in_one_process_ends_the_sweep():
     Path("own.py").write_text(
         "import diamond, jax, optax\n"
-        "from diamond.runtime.sweeps import slices\n"
+        "from diamond.runtime.tools.sweeps import slices\n"
         "slices.FAILURE_SECONDS = 1\n"
         "@diamond.optimizer\n"
         "def own(lr, kind: int = 0):\n"

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from pytest import approx
 
-from diamond.compiler.cost.collectives import estimate_link_seconds
-from diamond.compiler.cost.money import estimate_runs
-from diamond.compiler.islands.stages.timing import (
+from diamond.compiler.actors.stages.timing import (
     count_message_bytes,
     estimate_pipeline_time,
 )
+from diamond.compiler.cost.collectives import estimate_link_seconds
+from diamond.compiler.cost.money import estimate_runs
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.text import format_plan
@@ -24,13 +24,13 @@ from diamond.dsl.diagnostics.wording import format_seconds
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.site_hardware import list_stage_devices
-from diamond.runtime import targets
 from diamond.runtime.actors.check import find_group_problem
+from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.assembly.estimates.stages import advise_on_memory, report_stages
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.assembly.stages import advise_on_memory, report_stages
-from diamond.runtime.planning.calibration import find_machine
-from diamond.runtime.planning.goals import Goal
-from diamond.runtime.planning.planner import search_file
+from diamond.runtime.base import targets
+from diamond.runtime.tools.autoconfig.goals import Goal
+from diamond.runtime.tools.autoconfig.planner import search_file
 
 REPLICAS = """
 model mlp { }; data digits { batch = 6 }; mesh { site = 3 }

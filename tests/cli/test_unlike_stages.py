@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from diamond.runtime.assembly import stages
+from diamond.runtime.assembly.estimates import stages
 from tests.helpers.deep_graphs import write_deep_model
 from tests.helpers.unlike_graphs import EXTRA, WIDTH, make_unlike_model
 

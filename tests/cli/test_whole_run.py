@@ -9,22 +9,22 @@ from pathlib import Path
 import pytest
 from pytest import approx
 
+from diamond.compiler.actors.stages.timing import estimate_pipeline_time
 from diamond.compiler.cost.money import RunCost
 from diamond.compiler.cost.step_time import StepTime
-from diamond.compiler.islands.stages.timing import estimate_pipeline_time
-from diamond.compiler.offload.sections import Sections
 from diamond.compiler.plan.transports import FRAME_RATIO
+from diamond.compiler.step.offload.sections import Sections
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.runtime.assembly import explanation
+from diamond.runtime.assembly.estimates import explanation
+from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.assembly.estimates.stages import report_stages
+from diamond.runtime.assembly.estimates.whole_run import DataSizes, price_whole_run
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.assembly.stages import report_stages
-from diamond.runtime.assembly.whole_run import DataSizes, price_whole_run
 from diamond.runtime.federation.site.dry_run import _plan_alone
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.saved_arrays import SavedArrays
-from diamond.runtime.planning.calibration import find_machine
 
 REPLICAS = """
 model mlp { width = 8; layers = 1 }; data digits { batch = 6 }; mesh { site = 3 }
@@ -187,7 +187,7 @@ def test_stages_on_thin_links_come_first_and_without_the_mesh(
 ):
     (file := tmp_path / "a.diamond").write_text(STAGES % THIN)
     monkeypatch.delattr(explanation, "estimate_session")
-    target = "diamond.runtime.assembly.stages.report_stages"
+    target = "diamond.runtime.assembly.estimates.stages.report_stages"
     monkeypatch.setattr(target, lambda *_, **__: trace())
     first, second, *_ = call("explain", file)[1].split("\n\n")
     assert first.startswith(

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.programs import program_of
 from tests.helpers.comparison import Count, follow, is_unrounded, shadow
 from tests.helpers.conversion import Pair

@@ -18,8 +18,8 @@ from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Transformer
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.columns import Images, images_at
 from tests.helpers.drawn_terms import HOSTED_TERM_DRAWS, TERM_DRAWS, draw_term_with
 from tests.helpers.drawn_terms import plugins as plugins

@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary import (
     Synchronous,
     Ternary,
 )
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.programs import checked, program_of, scheme_over
 from tests.helpers.comparison import follow
 from tests.helpers.conversion import Pair

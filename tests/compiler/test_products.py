@@ -23,7 +23,7 @@ import pytest
 from diamond.compiler.step.task import Task
 from diamond.dsl.diagnostics.codes import read_sections
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.programs import program_of
 from tests.helpers import products
 from tests.helpers.comparison import Count, follow, shadow

@@ -10,7 +10,7 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import AllReduce
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.programs import program_of
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import jax
 import pytest
 
-from diamond.compiler import compat
+from diamond.compiler.backend import compat
 
 LIMIT = "jax_traceback_in_locations_limit"
 

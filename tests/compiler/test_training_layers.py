@@ -39,7 +39,7 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers import products
 from tests.helpers.training_layers import (
     Layered,

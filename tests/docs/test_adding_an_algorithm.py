@@ -13,7 +13,7 @@ def test_each_kind_of_algorithm_has_its_tables_and_examples() -> None:
     assert len(rows) == 5
     for interface, table, reference_table, folder, file in rows:
         assert hasattr(contract, interface) and hasattr(registry, table)
-        name = f"diamond.runtime.reference.{folder}.registry"
+        name = f"diamond.runtime.core.reference.{folder}.registry"
         assert hasattr(importlib.import_module(name), reference_table)
         assert Path("compiler/exchange", folder, file).is_file()
-        assert Path("runtime/reference", folder, file).is_file()
+        assert Path("runtime/core/reference", folder, file).is_file()

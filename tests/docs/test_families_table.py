@@ -3,10 +3,10 @@
 from pathlib import Path
 
 from benchmarks.large_models import what_fits
-from tests.runtime.hub.families import FAMILIES
+from tests.runtime.extensions.external_models.families import FAMILIES
 
 PAGE = Path(__file__).parents[2] / "docs/reference/models.md"
-MARK = "<!-- This table is made from `tests/runtime/hub/families.py`. -->\n\n"
+MARK = "<!-- This table is made from the tests' `families.py`. -->\n\n"
 
 
 def format_table():

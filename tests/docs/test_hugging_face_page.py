@@ -11,7 +11,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 import diamond
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.syntax.formatter import format_text
-from diamond.dsl.vocabulary.hub.hugging_face import FIXED_OPTIONS
+from diamond.dsl.vocabulary.external_models.hugging_face import FIXED_OPTIONS
 from diamond.runtime.cli.command import diamondc
 
 PAGE = Path("docs/guides/hugging_face.md").read_text(encoding="utf-8")

@@ -18,8 +18,8 @@ from benchmarks.thin_links.stage_contest.trials import Trial
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import fill_holes, find_holes
 from diamond.dsl.load import load_text
-from diamond.runtime.comparison.curves import count_steps_to
-from diamond.runtime.comparison.journal import Journal
+from diamond.runtime.tools.comparison.curves import count_steps_to
+from diamond.runtime.tools.comparison.journal import Journal
 
 PAGE = "docs/explanation/measurements.md"
 CONTEST_PAGE = "benchmarks/thin_links/README.md"

@@ -12,7 +12,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.vocabulary import FAMILIES
 from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.queries.block_forms import BLOCKS
-from diamond.runtime.storage import run_layout
+from diamond.runtime.base.storage import run_layout
 from docs.generate.api import format_api
 from docs.generate.commands import VARIABLES, format_commands
 from docs.generate.settings import PLACES, format_settings, has_page

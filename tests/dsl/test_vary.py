@@ -9,7 +9,7 @@ from diamond.dsl.holes import find_holes
 from diamond.dsl.load import load_source, load_stored, load_text
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import Choice, Range, Scheme
-from diamond.runtime.planning.decisions import list_decisions
+from diamond.runtime.tools.autoconfig.decisions import list_decisions
 
 BASE = """let top = 0.1
 let codec = topk(density = top)

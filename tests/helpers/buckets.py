@@ -7,10 +7,10 @@ import time
 import numpy as np
 import pytest
 
-from diamond.runtime.assembly.homes import open_to_read, to_run_path
-from diamond.runtime.checkpoints import CheckpointReader, CheckpointStore
-from diamond.runtime.homes import find_home
-from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.assembly.run_storage import open_to_read, to_run_path
+from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.core.checkpoints import CheckpointReader, CheckpointStore
+from diamond.runtime.core.training.saving.run_directory import open_run
 
 URL = "s3://lab/run"
 

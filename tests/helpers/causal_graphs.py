@@ -2,7 +2,8 @@
 
 import json
 
-from diamond.runtime.hub.graphs.graph import (
+from diamond.runtime.base.weights.safetensors import write_tensors
+from diamond.runtime.extensions.external_models.graphs.graph import (
     Graph,
     GraphModel,
     Input,
@@ -10,9 +11,8 @@ from diamond.runtime.hub.graphs.graph import (
     Ref,
     TensorSpec,
 )
-from diamond.runtime.hub.graphs.graph_file import format_model
-from diamond.runtime.hub.graphs.pieces import describe_blocks
-from diamond.runtime.weights.safetensors import write_tensors
+from diamond.runtime.extensions.external_models.graphs.graph_file import format_model
+from diamond.runtime.extensions.external_models.graphs.pieces import describe_blocks
 from tests.helpers.deep_graphs import draw_weights
 from tests.helpers.imported import LENGTH, WORDS, write_model
 

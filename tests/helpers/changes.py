@@ -9,6 +9,8 @@ from typing import NamedTuple
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
+# These folders only gather the packages of one layer.
+GROUPS = ("backend", "base", "core", "extensions", "tools")
 ABOUT_ALL = {  # in less than a second
     "tests.test_layout",
     "tests.test_doctests",

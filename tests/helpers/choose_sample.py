@@ -28,7 +28,7 @@ MIN_LINES_PER_SECOND = 10.0
 CHEAP_SECONDS = 0.5
 # A fault in these folders gives wrong weights or loses work, and may show nothing else.
 # So their lines count many times, and their tests are cheap for longer.
-CORE = ("/compiler/", "/runtime/checkpoints/", "/runtime/training/")
+CORE = ("/compiler/", "/runtime/core/checkpoints/", "/runtime/core/training/")
 CORE_LINE_WEIGHT, CHEAP_CORE_SECONDS = 5, 1.5
 Line = tuple[str, int]  # a file's path from the checkout, and a number
 

@@ -7,7 +7,7 @@ import pyarrow.parquet as pq
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.sums.columns import describe_columns
+from diamond.runtime.extensions.statistics.columns import describe_columns
 
 SITES = "mesh { site = 2 }\nreplicas over site { }"
 

@@ -10,7 +10,7 @@ from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Mlp, Scheme
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.shards import cut_scheme
 
 CLASSES, EXAMPLES, SHAPE = 4, 16, (8, 3)

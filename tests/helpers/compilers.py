@@ -23,15 +23,15 @@ import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import diamond
-from diamond.compiler.compat import compile_traced
+from diamond.compiler.backend.compat import compile_traced
 from diamond.compiler.plan import MeshAxis, Message, Plan
 from diamond.compiler.plan.messages import StrategyTraffic
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.certificate import certify as certificates
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import ACCELERATORS
+from diamond.runtime.base.targets import describe_devices
 from diamond.runtime.failures import is_out_of_memory
-from diamond.runtime.targets import describe_devices
 from tests.helpers import products
 from tests.helpers.schemes import examples_of, task_of, tiny_batch, wide_task_of
 

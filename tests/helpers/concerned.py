@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.helpers.changes import Change, list_imports, read_change, to_module
+from tests.helpers.changes import GROUPS, Change, list_imports, read_change, to_module
 from tests.helpers.sample import get_file
 
 # These folders are too large to say what a test in them is about.
-LAYERS = {"compiler", "diamond", "dsl", "helpers", "runtime", "tests"}
+LAYERS = {"compiler", "diamond", "dsl", "helpers", "runtime", "tests", *GROUPS}
 
 
 class Candidate(NamedTuple):

@@ -26,8 +26,8 @@ from diamond.compiler.step.state import (
     StateArrays,
     find_replica_dims,
 )
-from diamond.runtime.reference import ReferenceEngine, ReferenceState
-from diamond.runtime.reference.vectors import unflatten
+from diamond.runtime.core.reference import ReferenceEngine, ReferenceState
+from diamond.runtime.core.reference.vectors import unflatten
 from tests.helpers.memories import CODECS, RULES, Place
 
 

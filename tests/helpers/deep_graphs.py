@@ -4,7 +4,8 @@ import json
 
 import numpy as np
 
-from diamond.runtime.hub.graphs.graph import (
+from diamond.runtime.base.weights.safetensors import write_tensors
+from diamond.runtime.extensions.external_models.graphs.graph import (
     Graph,
     GraphModel,
     Input,
@@ -12,9 +13,8 @@ from diamond.runtime.hub.graphs.graph import (
     Ref,
     TensorSpec,
 )
-from diamond.runtime.hub.graphs.graph_file import format_model
-from diamond.runtime.hub.graphs.pieces import describe_blocks
-from diamond.runtime.weights.safetensors import write_tensors
+from diamond.runtime.extensions.external_models.graphs.graph_file import format_model
+from diamond.runtime.extensions.external_models.graphs.pieces import describe_blocks
 from tests.helpers.imported import write_model
 
 WIDTH = 8

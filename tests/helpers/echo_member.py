@@ -14,7 +14,7 @@ from diamond.runtime.actors.transports.processes import (
     SOCKET_ENV,
     connect_to_coordinator,
 )
-from diamond.runtime.processes.peer_failure import die_with_parent
+from diamond.runtime.base.processes.peer_failure import die_with_parent
 
 
 def echo(member, link):

@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Transformer,
 )
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers import products
 from tests.helpers.shards import SEQUENCES, TOKENS, ZEROS, Tokens, cut_scheme
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.server import Hub
 from diamond.runtime.federation.network.site import Connection, enroll
 
 TIMEOUT = 60.0  # Only a failing test waits for it.

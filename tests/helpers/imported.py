@@ -7,7 +7,8 @@ from pathlib import Path
 import numpy as np
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from diamond.runtime.hub.graphs.graph import (
+from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
+from diamond.runtime.extensions.external_models.graphs.graph import (
     Graph,
     GraphModel,
     Input,
@@ -15,10 +16,13 @@ from diamond.runtime.hub.graphs.graph import (
     Ref,
     TensorSpec,
 )
-from diamond.runtime.hub.graphs.graph_file import format_model
-from diamond.runtime.hub.imported.download import write_weights
-from diamond.runtime.hub.imported.layout import Layout, Part, Recipe
-from diamond.runtime.weights.safetensors import read_tensors, write_tensors
+from diamond.runtime.extensions.external_models.graphs.graph_file import format_model
+from diamond.runtime.extensions.external_models.imported.download import write_weights
+from diamond.runtime.extensions.external_models.imported.layout import (
+    Layout,
+    Part,
+    Recipe,
+)
 
 WORDS = ["[UNK]", "good", "bad", "very", "film", "a", "not", "day"]
 LENGTH, WIDTH = 6, 4

@@ -16,8 +16,8 @@ from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.replay import replay_compiled, replay_reference
 from diamond.runtime.actors.roles import compile_member, make_coordinator
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints.leaves import name_leaves
 from tests.helpers.threads import MortalThreads
 
 STEPS, BOUND = 16, 1e-10

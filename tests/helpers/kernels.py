@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax._src.cudnn import fused_attention_stablehlo as primitives
 
-from diamond.compiler.compat import get_manual_device_kind
+from diamond.compiler.backend.compat import get_manual_device_kind
 from diamond.compiler.parallelism.layers import cudnn_attention, fused_attention
 
 H100 = "NVIDIA H100"

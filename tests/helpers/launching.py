@@ -11,7 +11,7 @@ import numpy as np
 
 from diamond.dsl.load import load_scheme
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints import CheckpointStore
 
 
 def scheme_in(folder, text):

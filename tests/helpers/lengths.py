@@ -6,7 +6,7 @@ from unittest import mock
 
 from jax.extend import core
 
-from diamond.compiler.compat import iter_inner_jaxprs
+from diamond.compiler.backend.compat import iter_inner_jaxprs
 from diamond.compiler.parallelism.layers import token_blocks
 
 

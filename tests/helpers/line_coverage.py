@@ -12,7 +12,7 @@ from pathlib import Path
 
 from coverage import Coverage, CoverageData
 
-from tests.helpers.changes import ROOT
+from tests.helpers.changes import GROUPS, ROOT
 
 FOLDER = ROOT / ".cache/coverage"
 SOURCES = ("compiler", "diamond", "dsl", "grammar", "runtime")
@@ -39,8 +39,10 @@ def list_sources() -> list[Path]:
 
 
 def name_package(source: Path) -> str:
-    """Returns the first two folders of a file's path, such as `runtime/data`."""
-    return "/".join(source.relative_to(ROOT).parent.parts[:2])
+    """Returns a file's package, such as `compiler/step` or `runtime/core/data`."""
+    folders = source.relative_to(ROOT).parent.parts
+    is_grouped = len(folders) > 1 and folders[1] in GROUPS
+    return "/".join(folders[: 3 if is_grouped else 2])
 
 
 def main() -> None:

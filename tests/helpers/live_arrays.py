@@ -2,7 +2,7 @@
 
 import jax
 
-from diamond.compiler.offload.turns import HOST
+from diamond.compiler.step.offload.turns import HOST
 
 
 def watch_new_arrays():

@@ -2,7 +2,7 @@
 
 import re
 
-from diamond.compiler.compat.private import PRIVATE_NAMES
+from diamond.compiler.backend.compat.private import PRIVATE_NAMES
 
 
 def list_names(*fallbacks):

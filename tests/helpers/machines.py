@@ -12,7 +12,7 @@ from benchmarks.common.network import links
 from diamond.dsl.load import load_scheme
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
 from tests.helpers.launching import environment
 
 PORT = 29500

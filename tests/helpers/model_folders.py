@@ -10,7 +10,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 
 import diamond
 from diamond.dsl.emit import emit_scheme
-from diamond.runtime.weights.safetensors import read_tensors, write_tensors
+from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
 
 WORDS = ["user", "bot", "<end>", "red", "blue", "rose", "sky", "?"]
 CHAT_DATA = 'chats { files = "c.jsonl"; batch = 2; held_out = 0.4; pack = false }'

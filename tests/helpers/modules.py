@@ -22,7 +22,7 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Train,
 )
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.comparison import LEAST_SCALE
 
 EXAMPLES, TOKENS, VOCAB, WIDTH, HEADS, HIDDEN = 8, 6, 16, 8, 4, 16

@@ -9,8 +9,8 @@ from flax import nnx
 import diamond
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Call
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from tests.helpers.shards import VOCAB, Tokens, tokens_at
 
 # Unlike Adam, it shows a gradient that is wrong by a factor.

@@ -8,10 +8,10 @@ from sklearn.linear_model import LogisticRegression
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.extensions.statistics.build import make_sums
+from diamond.runtime.extensions.statistics.columns import read_columns
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.sums.build import make_sums
-from diamond.runtime.sums.columns import read_columns
 
 FILES = 'files = "site{site}.parquet"; partition = files'
 

@@ -4,7 +4,7 @@ import json
 
 import numpy as np
 
-from diamond.runtime.weights.safetensors import write_tensors
+from diamond.runtime.base.weights.safetensors import write_tensors
 from tests.helpers.model_folders import make_tensors
 
 RANKS = {

@@ -22,7 +22,7 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers import products
 from tests.helpers.cut_bits import draw_cut_bits
 from tests.helpers.experts import EXPERT

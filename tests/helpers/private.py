@@ -4,9 +4,9 @@ from pathlib import Path
 
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.privacy.method import find_sampling
-from diamond.runtime.privacy.sampling import PrivateBatches
-from diamond.runtime.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
+from diamond.runtime.extensions.privacy.method import find_sampling
+from diamond.runtime.extensions.privacy.sampling import PrivateBatches
 
 MLP = "mlp { width = 8; layers = 1 }"
 PRIVATE = "privacy = private(epsilon = 3, clip = 0.5)"

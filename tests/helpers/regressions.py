@@ -4,8 +4,8 @@ from typing import Any
 
 import numpy as np
 
-from diamond.runtime.sums.regressions.regression import regression
-from diamond.runtime.tasks.sums_contract import Columns, StudyRows
+from diamond.runtime.core.tasks.sums_contract import Columns, StudyRows
+from diamond.runtime.extensions.statistics.regressions.regression import regression
 from tests.helpers.sums import Fit
 
 

@@ -12,14 +12,14 @@ from diamond.runtime.actors.launch import launch_islands
 from diamond.runtime.actors.protocol import Failed
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.console.progress import NoProgress
-from diamond.runtime.data.old_formats import CURRENT
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.base.processes import ALONE
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.data.old_formats import CURRENT
+from diamond.runtime.core.training.metrics import iter_records
+from diamond.runtime.core.training.saving.places import read_place
 from diamond.runtime.failures import SetupError
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.processes import ALONE
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.metrics import iter_records
-from diamond.runtime.training.saving.places import read_place
 from tests.helpers.islands import BOUND, compile_scheme
 from tests.helpers.stages import compile_stages, run_stage
 from tests.helpers.threads import MortalThreads

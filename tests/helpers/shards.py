@@ -26,7 +26,7 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers import products
 
 VOCAB, TOKENS, EXAMPLES = 16, 8, 16

@@ -21,12 +21,12 @@ from diamond.runtime.actors.stages.member import (
 )
 from diamond.runtime.actors.stages.saving import SharedStageDuties
 from diamond.runtime.assembly.session import open_joined_session, open_session
-from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.tasks.user_code.user_parts import UserParts
-from diamond.runtime.training.backends import MeshEngine
-from diamond.runtime.training.saving.saved_weights import read_weights
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints.leaves import name_leaves
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.training.backends import MeshEngine
+from diamond.runtime.core.training.saving.saved_weights import read_weights
 from tests.helpers.threads import MortalThreads
 
 STEPS, BOUND = 6, 1e-10

@@ -13,8 +13,8 @@ from urllib.parse import quote, unquote
 
 from huggingface_hub import constants
 
-from diamond.dsl.vocabulary.hub.names import HubModel
-from diamond.runtime.hub.remote import retries
+from diamond.dsl.vocabulary.external_models.names import HubModel
+from diamond.runtime.extensions.external_models.hub import retries
 
 
 class StandInHub:

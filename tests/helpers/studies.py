@@ -11,8 +11,9 @@ import numpy as np
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.base.console.progress import NoProgress, Progress
+from diamond.runtime.base.storage.steps_at_risk import find_risk
 from diamond.runtime.cli.commands.join import _load_served_scheme
-from diamond.runtime.console.progress import NoProgress, Progress
 from diamond.runtime.federation.coordinator import save_policy
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.coordinator.serve import ServeOptions, serve_sites
@@ -22,7 +23,6 @@ from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.state import site_store
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.steps_at_risk import find_risk
 from tests.helpers.hubs import TIMEOUT, find_closed_port
 
 PATIENCE = 10 * TIMEOUT  # Only a failing test waits for it.

@@ -4,8 +4,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from diamond.runtime.sums.build import MODELS
-from diamond.runtime.tasks.sums_contract import Arrays, Columns, Rows, Sums
+from diamond.runtime.core.tasks.sums_contract import Arrays, Columns, Rows, Sums
+from diamond.runtime.extensions.statistics.build import MODELS
 
 
 class Fit(NamedTuple):

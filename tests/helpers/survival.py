@@ -5,8 +5,8 @@ from typing import Any
 import numpy as np
 
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.sums.build import make_sums
-from diamond.runtime.tasks.sums_contract import Columns, StudyRows
+from diamond.runtime.core.tasks.sums_contract import Columns, StudyRows
+from diamond.runtime.extensions.statistics.build import make_sums
 from tests.helpers.sums import Fit
 
 

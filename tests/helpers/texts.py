@@ -1,8 +1,8 @@
 """Makes and reads the datasets of text that tests use."""
 
-from diamond.runtime.data.corpus.dataset import TextDataset
-from diamond.runtime.data.corpus.old_runs import RandomWindows
-from diamond.runtime.data.corpus.sequence import TokenSequence
+from diamond.runtime.core.data.corpus.dataset import TextDataset
+from diamond.runtime.core.data.corpus.old_runs import RandomWindows
+from diamond.runtime.core.data.corpus.sequence import TokenSequence
 
 
 def make_text(tokens, context, batch_size, vocab_size, separator):

@@ -13,7 +13,7 @@ from diamond.compiler.program.certificate.certify import Certificate
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Axis, Call, Parallel, Replicas, Scheme, Train
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 
 EXAMPLES, WIDTH, HIDDEN, STEPS, TOLERANCE = 16, 4, 6, 4, 1e-10
 SGD = Call("sgd", (("learning_rate", 0.1), ("momentum", 0.9)))

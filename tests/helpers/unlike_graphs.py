@@ -1,6 +1,6 @@
 """A graph whose blocks differ, and read more than the output of the block before."""
 
-from diamond.runtime.hub.graphs.graph import (
+from diamond.runtime.extensions.external_models.graphs.graph import (
     Graph,
     GraphModel,
     Input,

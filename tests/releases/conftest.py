@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from diamond.runtime.checkpoints import identity
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.core.checkpoints import identity
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.runtime.weights.safetensors import read_tensors
+from diamond.runtime.base.weights.safetensors import read_tensors
 
 TIMINGS = ("seconds", "examples_per_second", "tokens_per_second", "seconds_left")
 

@@ -31,12 +31,12 @@ from archives import pack
 from obstore.store import MemoryStore
 
 import diamond
-from diamond.runtime.assembly.homes import open_to_read
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.checkpoints.identity import LIBRARIES
+from diamond.runtime.assembly.run_storage import open_to_read
+from diamond.runtime.base.weights.safetensors import read_tensors
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.weights.safetensors import read_tensors
+from diamond.runtime.core.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints.identity import LIBRARIES
 
 POINTS = Path(__file__).absolute().parent / "points.npz"
 ADDRESS = "127.0.0.1:47046"
@@ -134,8 +134,8 @@ def record_private(keep):
 def record_private_blocks(keep):
     """Lowers two sizes, so that a tiny file is read in blocks as a large one is."""
     with (
-        mock.patch("diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", 0),
-        mock.patch("diamond.runtime.data.blocks.BLOCK_BYTES", 16),
+        mock.patch("diamond.runtime.core.data.readers.arrays.MAX_EAGER_BYTES", 0),
+        mock.patch("diamond.runtime.core.data.blocks.BLOCK_BYTES", 16),
     ):
         return record_private(keep)
 
@@ -208,7 +208,7 @@ def record_bucket(keep):
         tempfile.TemporaryDirectory() as cache,
         mock.patch.dict(os.environ, XDG_CACHE_HOME=cache),
         mock.patch.multiple(
-            "diamond.runtime.buckets.clients",
+            "diamond.runtime.extensions.buckets.clients",
             connect=lambda *_, **__: store,
             get_endpoint=lambda _: "memory",
             read_clock=lambda *_: time.time(),
@@ -233,13 +233,13 @@ def record_bucket(keep):
 
 def record_bucket_rows(keep):
     """Lowers the size of an object, so that a tiny array is cut as a large one is."""
-    with mock.patch("diamond.runtime.checkpoints.orbax_writer.PIECE_BYTES", 64):
+    with mock.patch("diamond.runtime.core.checkpoints.orbax_writer.PIECE_BYTES", 64):
         return record_bucket(keep)
 
 
 def record_bucket_pieces(keep):
     """Lowers the size of a log's piece, so that a short log is cut as a long one is."""
-    with mock.patch("diamond.runtime.buckets.logs.PIECE_BYTES", 256):
+    with mock.patch("diamond.runtime.extensions.buckets.logs.PIECE_BYTES", 256):
         return record_bucket(keep)
 
 

@@ -124,7 +124,7 @@ def open_case(name, root, log, **options):
     with contextlib.ExitStack() as stack:
         for limit, value in limits.items() if name == "converted" else ():
             stack.enter_context(
-                mock.patch(f"diamond.runtime.tables.files.{limit}", value)
+                mock.patch(f"diamond.runtime.extensions.tables.files.{limit}", value)
             )
         return scheme, open_scheme_data(scheme, root, log=log, **options)
 

@@ -18,9 +18,9 @@ from diamond.dsl.vocabulary.queries.block_forms import BLOCK_NAMES, find_block_f
 from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.runtime import failures
 from diamond.runtime.cli.command import diamondc
-from diamond.runtime.data import Dataset
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.devices import keep_memory
-from diamond.runtime.training.result import TrainingResult
 
 # For these subjects it is a new fact that breaks a program.
 REQUIRED = " requires"

@@ -7,8 +7,8 @@ import pytest
 
 from diamond.dsl.vocabulary import Table
 from diamond.runtime.assembly.sources import open_data
-from diamond.runtime.data.old_formats import FORMAT_1
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.core.data.old_formats import FORMAT_1
+from diamond.runtime.core.data.options import ReadOptions
 from tests.releases import record_readings as cases
 from tests.releases.archives import read_release
 

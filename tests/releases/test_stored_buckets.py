@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from diamond.runtime.assembly.homes import open_to_read
+from diamond.runtime.assembly.run_storage import open_to_read
 from tests.releases.expected import assert_has, assert_weights, read_lines
-from tests.runtime.buckets.conftest import memory as memory
+from tests.runtime.extensions.buckets.conftest import memory as memory
 
 URL = "s3://lab/run"
 FEATURES = ["d1d4dddc/bucket", "d1d4dddc/bucket_rows", "db0f7247/bucket_pieces"]

@@ -16,11 +16,11 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.hub.pretrained.digests import BaseWeights
-from diamond.runtime.hub.pretrained.pins import read_pin
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.extensions.external_models.pretrained.digests import BaseWeights
+from diamond.runtime.extensions.external_models.pretrained.pins import read_pin
 from tests.releases.expected import (
     assert_has,
     assert_weights,

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import diamond
+from diamond.runtime.base.weights.safetensors import read_metadata
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.privacy.ledger import FORMAT, edit_ledger, read_ledger
-from diamond.runtime.weights.safetensors import read_metadata
+from diamond.runtime.extensions.privacy.ledger import FORMAT, edit_ledger, read_ledger
 from tests.releases.expected import assert_has, assert_weights, drop_wording, read_lines
 
 COMMAND = ("run", "tiny.diamond", "--policy=policy.diamond", "--format=json")
@@ -27,9 +27,9 @@ def copy_private(copy_release, monkeypatch):
         if feature == "private_blocks":
             # The recording also read its tiny files in blocks, as large ones are read.
             monkeypatch.setattr(
-                "diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", 0
+                "diamond.runtime.core.data.readers.arrays.MAX_EAGER_BYTES", 0
             )
-            monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 16)
+            monkeypatch.setattr("diamond.runtime.core.data.blocks.BLOCK_BYTES", 16)
         return copy_release(f"d1d4dddc/{feature}")
 
     return copy

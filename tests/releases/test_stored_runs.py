@@ -15,14 +15,14 @@ from flax.nnx.traversals import flatten_mapping
 
 import diamond
 from diamond.dsl.legality import Finding, rules
-from diamond.runtime.checkpoints.manifest import (
+from diamond.runtime.base.weights.safetensors import read_tensors
+from diamond.runtime.core.checkpoints.manifest import (
     FORMAT_VERSION,
     NAME,
     read_manifest,
     write_manifest,
 )
 from diamond.runtime.failures import SetupError
-from diamond.runtime.weights.safetensors import read_tensors
 from tests.releases.archives import list_releases, read_release
 from tests.releases.expected import mark_current_slow
 

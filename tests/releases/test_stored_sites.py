@@ -19,6 +19,9 @@ from types import SimpleNamespace
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.base.storage.masks import read_masks
+from diamond.runtime.extensions.privacy.ledger import read_ledger
+from diamond.runtime.extensions.privacy.promise import read_promise
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.protocol import digest_plugins
 from diamond.runtime.federation.network import authority
@@ -34,10 +37,7 @@ from diamond.runtime.federation.state.record_backup import (
     parse_backup,
     read_backup,
 )
-from diamond.runtime.privacy.ledger import read_ledger
-from diamond.runtime.privacy.promise import read_promise
-from diamond.runtime.reports.run import report_run
-from diamond.runtime.storage.masks import read_masks
+from diamond.runtime.tools.reports.run import report_run
 from tests.helpers.stand_in_hub import serve_hub
 from tests.helpers.studies import PATIENCE, Consortium
 from tests.releases.expected import (

@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.runtime.console.progress import NoProgress, ProgressLines
-from diamond.runtime.data.dataset import Fingerprint
+from diamond.runtime.base.console.progress import NoProgress, ProgressLines
+from diamond.runtime.base.processes import ALONE
+from diamond.runtime.core.data.dataset import Fingerprint
+from diamond.runtime.core.training import loop
+from diamond.runtime.core.training.engine import Engine, Evaluation
+from diamond.runtime.core.training.saving.run_directory import open_run
+from diamond.runtime.core.training.saving.run_store import RunStore
+from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.failures import Failure
-from diamond.runtime.processes import ALONE
-from diamond.runtime.training import loop
-from diamond.runtime.training.engine import Engine, Evaluation
-from diamond.runtime.training.saving.run_directory import open_run
-from diamond.runtime.training.saving.run_store import RunStore
-from diamond.runtime.training.schedule import TrainingSchedule
 
 
 class State(NamedTuple):

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from diamond.runtime import devices
+from diamond.runtime.base.processes import join
 from diamond.runtime.cli import process
-from diamond.runtime.processes import join
 
 PROBE = """
     import ctypes

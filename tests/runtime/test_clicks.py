@@ -11,8 +11,8 @@ from flax import nnx
 
 import diamond
 from diamond.runtime.cli.command import diamondc
+from diamond.runtime.extensions.tables import open as table_open
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.tables import open as table_open
 from tests.helpers.launching import launch
 
 SCHEME = """

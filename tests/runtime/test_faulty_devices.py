@@ -10,11 +10,11 @@ from jax.errors import JaxRuntimeError
 
 from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.stages.step import StageStepper
-from diamond.runtime.checkpoints import orbax_writer
 from diamond.runtime.cli.guard import run_guarded
+from diamond.runtime.core.checkpoints import orbax_writer
+from diamond.runtime.core.training.backends import MeshEngine
 from diamond.runtime.failures import RunError, wrap_value_errors
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.training.backends import MeshEngine
 from tests.helpers import stages
 from tests.helpers.bit_flips import damage_base
 from tests.helpers.islands import fp64 as fp64

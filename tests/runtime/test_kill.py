@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints import CheckpointStore
 from tests.runtime.fakes import Drift, final_params
 
 STEPS = 40

@@ -11,8 +11,8 @@ from flax import nnx
 
 import diamond
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, Signature
-from diamond.runtime.checkpoints import CheckpointStore
-from tests.runtime.tasks.test_optimizers import examples
+from diamond.runtime.core.checkpoints import CheckpointStore
+from tests.runtime.core.tasks.test_optimizers import examples
 
 # One with moments, one with a random key, and one that takes parameters apart.
 FAST = ("adamw", "noisy_sgd", "muon")

@@ -11,8 +11,8 @@ from diamond.dsl.vocabulary import ConvNet, Digits, Mlp, Scheme, Text, Transform
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.tasks.task import make_task
 
 BROKEN = Path(__file__).parent.parent / "broken"
 TEXT = """\

@@ -17,7 +17,7 @@ import json
 import re
 from collections import defaultdict
 
-from diamond.runtime.storage.masks import MASKS_FILE
+from diamond.runtime.base.storage.masks import MASKS_FILE
 from tests.simulation.scheduler import COORDINATOR, get_process
 from tests.simulation.survey import Checkpoint, list_transcribed
 

@@ -28,10 +28,10 @@ import jax
 import numpy as np
 
 from diamond.compiler.program import batches
-from diamond.runtime.checkpoints import manifest, orbax_writer
-from diamond.runtime.checkpoints.regions import RegionReader
+from diamond.runtime.base.storage import files, lock
+from diamond.runtime.core.checkpoints import manifest, orbax_writer
+from diamond.runtime.core.checkpoints.regions import RegionReader
 from diamond.runtime.federation.network import certificates
-from diamond.runtime.storage import files, lock
 from tests.simulation.patches import Patches
 from tests.simulation.scheduler import PEOPLE, get_process
 

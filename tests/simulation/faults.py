@@ -9,8 +9,8 @@ import dataclasses
 import shutil
 import tempfile
 
-from diamond.runtime.checkpoints import manifest
-from diamond.runtime.storage.sites import RECORD_FILE
+from diamond.runtime.base.storage.sites import RECORD_FILE
+from diamond.runtime.core.checkpoints import manifest
 from tests.simulation.disks import ARRAYS_FILE, damage_file
 from tests.simulation.training import FILES
 

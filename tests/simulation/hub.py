@@ -12,7 +12,7 @@ from huggingface_hub import constants
 from huggingface_hub.utils import _http, httpx
 
 # A story would otherwise import this with its own clock, which later stories lack.
-import diamond.runtime.hub.remote.folder  # noqa: F401
+import diamond.runtime.extensions.external_models.hub.folder  # noqa: F401
 from tests.helpers.stand_in_hub import describe_file
 from tests.simulation.scheduler import get_process
 

@@ -21,10 +21,10 @@ dies of an exception.
 import json
 
 from diamond.runtime.actors.journal import Journal
-from diamond.runtime.checkpoints import manifest
+from diamond.runtime.base.storage.run_layout import format_step_name
+from diamond.runtime.core.checkpoints import manifest
 from diamond.runtime.federation.site.progress import ProgressLink
 from diamond.runtime.federation.site.stages.stage import StageSite
-from diamond.runtime.storage.run_layout import format_step_name
 from tests.simulation.consent import Consent
 from tests.simulation.disks import read_arrays, read_manifest
 from tests.simulation.scheduler import COORDINATOR, get_process

@@ -4,10 +4,10 @@ import contextlib
 import shutil
 from functools import partial
 
+from diamond.runtime.base.system.stop_signals import raise_on_stop_signals
 from diamond.runtime.federation.network.peers import Port
 from diamond.runtime.federation.site.join import join_run
 from diamond.runtime.federation.site.state import JoinOptions
-from diamond.runtime.system.stop_signals import raise_on_stop_signals
 from tests.simulation.scheduler import COORDINATOR
 from tests.simulation.terminals import Command, run_words
 from tests.simulation.training import FILES, parse_scheme

@@ -4,7 +4,7 @@ import contextlib
 import dataclasses
 from collections.abc import Callable
 
-from diamond.runtime.storage.run_layout import format_step_name
+from diamond.runtime.base.storage.run_layout import format_step_name
 from tests.simulation import faults
 from tests.simulation.reports import LOSSES
 from tests.simulation.training import FILES

@@ -19,7 +19,7 @@ from functools import partial
 
 import greenlet
 
-from diamond.runtime.storage import files
+from diamond.runtime.base.storage import files
 from tests.simulation.locks import Condition, Event, Lock
 
 # This is in the past, so that no file seems old by the time that the real disk gave it.

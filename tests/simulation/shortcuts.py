@@ -17,10 +17,10 @@ import jax
 import numpy as np
 from cryptography import x509
 
-from diamond.compiler.compat import compile_on_call
-from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.stages.cut import cut_model
-from diamond.compiler.islands.stages.groups import waits_for_group
+from diamond.compiler.actors.island import Island
+from diamond.compiler.actors.stages.cut import cut_model
+from diamond.compiler.actors.stages.groups import waits_for_group
+from diamond.compiler.backend.compat import compile_on_call
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.initializer import Initializer
@@ -35,19 +35,23 @@ from diamond.runtime.actors.roles import warm_up_island
 from diamond.runtime.actors.stages.member import warm_up_stage
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.preflight import preflight
-from diamond.runtime.checkpoints import CheckpointStore, leaves, manifest
-from diamond.runtime.checkpoints.identity import describe_run
-from diamond.runtime.checkpoints.resize import find_per_replica_names
+from diamond.runtime.base.processes import finite_check
+from diamond.runtime.base.storage import files, visibility
+from diamond.runtime.base.storage.bucket_paths import is_copy
+from diamond.runtime.base.storage.event_log import EventLog
+from diamond.runtime.base.storage.packet_loss import write_packet_loss
+from diamond.runtime.base.storage.run_layout import parse_step_name
+from diamond.runtime.base.storage.sites import read_site_names, write_presence
+from diamond.runtime.base.system.origin import find_pinned_url
+from diamond.runtime.core.checkpoints import CheckpointStore, leaves, manifest
+from diamond.runtime.core.checkpoints.identity import describe_run
+from diamond.runtime.core.checkpoints.resize import find_per_replica_names
+from diamond.runtime.core.tasks.user_code.digests import add_probes
 from diamond.runtime.deprecated import update_stored_term
 from diamond.runtime.federation.coordinator import roster
 from diamond.runtime.federation.disclosure import statement
-from diamond.runtime.federation.network import (
-    certificates,
-    hub,
-    site,
-    stream,
-    uplink,
-)
+from diamond.runtime.federation.network import certificates, site, stream, uplink
+from diamond.runtime.federation.network import server as hub
 from diamond.runtime.federation.network.transfers import Transfers
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.site import meter
@@ -58,15 +62,6 @@ from diamond.runtime.federation.stages.capacity import check_room
 from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state import record
-from diamond.runtime.processes import finite_check
-from diamond.runtime.storage import files, visibility
-from diamond.runtime.storage.bucket_paths import is_copy
-from diamond.runtime.storage.event_log import EventLog
-from diamond.runtime.storage.packet_loss import write_packet_loss
-from diamond.runtime.storage.run_layout import parse_step_name
-from diamond.runtime.storage.sites import read_site_names, write_presence
-from diamond.runtime.system.origin import find_pinned_url
-from diamond.runtime.tasks.user_code.digests import add_probes
 
 MAX_CACHED = 4096  # Some keys have random names, and would fill the memory.
 

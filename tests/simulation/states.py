@@ -19,11 +19,11 @@ import numpy as np
 
 from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.stages.step import StageStepper
-from diamond.runtime.checkpoints import leaves
+from diamond.runtime.base.storage.run_layout import PRIVACY_FILE
+from diamond.runtime.base.storage.sites import FIRST_STEP
+from diamond.runtime.core.checkpoints import leaves
 from diamond.runtime.federation.messages.protocol import SUMMARY
 from diamond.runtime.federation.state.site_store import SiteStore
-from diamond.runtime.storage.run_layout import PRIVACY_FILE
-from diamond.runtime.storage.sites import FIRST_STEP
 from tests.simulation.hub import BASE_NAME
 from tests.simulation.scheduler import get_process
 from tests.simulation.survey import Checkpoint, read_checkpoints

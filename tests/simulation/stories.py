@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from diamond.compiler.collector import pause_collector
+from diamond.compiler.backend.collector import pause_collector
 from tests.simulation import faults
 from tests.simulation.askers import Askers
 from tests.simulation.operators import Operator

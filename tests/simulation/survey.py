@@ -5,8 +5,8 @@ import json
 from collections import defaultdict
 from typing import NamedTuple
 
-from diamond.runtime.checkpoints import manifest
-from diamond.runtime.storage.masks import MASKS_FILE
+from diamond.runtime.base.storage.masks import MASKS_FILE
+from diamond.runtime.core.checkpoints import manifest
 from tests.simulation.disks import read_manifest
 from tests.simulation.scheduler import COORDINATOR
 

@@ -15,13 +15,13 @@ from types import SimpleNamespace
 
 import click.globals
 
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.console.progress_bar import open_progress
 from diamond.runtime.cli import guard, own_site
 from diamond.runtime.cli.commands.invite import invite
 from diamond.runtime.cli.commands.revoke import revoke
 from diamond.runtime.cli.commands.serve import serve
 from diamond.runtime.cli.commands.status import status
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.console.progress_bar import open_progress
 from diamond.runtime.failures import Failure
 from diamond.runtime.federation.coordinator.serve import serve_sites
 from tests.simulation.reports import read_note

@@ -23,11 +23,11 @@ from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.step import StageStepper
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints.leaves import name_leaves
-from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.base.weights.safetensors import write_tensors
+from diamond.runtime.core.checkpoints.leaves import name_leaves
+from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.federation.replicas import spec as replica_spec
 from diamond.runtime.federation.stages import spec as stage_spec
-from diamond.runtime.weights.safetensors import write_tensors
 from tests.simulation import shortcuts
 from tests.simulation.hub import BASE_NAME
 from tests.simulation.patches import Patches

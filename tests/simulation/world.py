@@ -6,7 +6,8 @@ from collections import Counter, deque
 from typing import NamedTuple
 
 from diamond.runtime.actors.protocol import Measured
-from diamond.runtime.console.gauge import Gauge
+from diamond.runtime.base.console.gauge import Gauge
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.federation.copies import (
     protocol as copy_protocol,
 )
@@ -20,7 +21,6 @@ from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.stages import neighbors
 from diamond.runtime.federation.stages.adapters import shares_adapters
-from diamond.runtime.training.skipped_batches import NonFiniteError
 from tests.simulation.disks import Disks, refusing_writes
 from tests.simulation.hub import SimulatedHub
 from tests.simulation.network import Network

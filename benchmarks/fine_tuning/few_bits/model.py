@@ -27,7 +27,7 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, drop_blocks
 from diamond.compiler.step.task import Batch, make_zeros
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 
 Weights = dict[str, jax.Array]  # These are some of one block's arrays, by their paths.
 PEAK_RATE = 3e-4

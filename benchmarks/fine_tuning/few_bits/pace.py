@@ -27,7 +27,7 @@ import numpy as np
 from benchmarks.common.served_run import DIAMONDC, Rates, start_run
 from benchmarks.fine_tuning import job
 from benchmarks.fine_tuning.few_bits.model import prepare_files
-from diamond.runtime.storage.event_log import iter_events
+from diamond.runtime.base.storage.event_log import iter_events
 
 CODECS = (
     "rotated(bits = 4)",

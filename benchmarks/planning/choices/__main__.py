@@ -37,8 +37,8 @@ from benchmarks.planning.choices.rotation import time_in_turns
 from benchmarks.planning.prediction.timing import CORES
 from diamond.compiler.cost.machine import Machine
 from diamond.dsl.load import load_text
-from diamond.runtime.comparison.journal import Journal
-from diamond.runtime.planning import step_ratio
+from diamond.runtime.tools.autoconfig import step_ratio
+from diamond.runtime.tools.comparison.journal import Journal
 
 DRAWS = {
     "thin": (situations.draw_thin_links, 10),

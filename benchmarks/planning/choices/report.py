@@ -8,7 +8,7 @@ from typing import NamedTuple
 from benchmarks.common.paths import RESULTS
 from benchmarks.planning.choices.situations import Exchange, Situation
 from diamond.dsl.diagnostics.wording import format_si
-from diamond.runtime.comparison.journal import Journal
+from diamond.runtime.tools.comparison.journal import Journal
 
 FILE = RESULTS / "choices.jsonl"
 SEEDS = (0, 1)

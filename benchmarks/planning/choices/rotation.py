@@ -28,8 +28,8 @@ from diamond.compiler.program.overlap_plan import has_delayed_means
 from diamond.compiler.step.state import State
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.processes import Peers
-from diamond.runtime.training.session import Session
+from diamond.runtime.base.processes import Peers
+from diamond.runtime.core.training.session import Session
 
 # A turn is timed for about so many seconds, and over whole periods.
 TURN = 0.25

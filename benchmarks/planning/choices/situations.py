@@ -14,11 +14,11 @@ from benchmarks.thin_links.frontier import footing
 from diamond.compiler.cost.machine import Machine
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_text
-from diamond.runtime.planning.calibration import find_machine
-from diamond.runtime.planning.candidates import Candidate
-from diamond.runtime.planning.goals import Goal
-from diamond.runtime.planning.planner import search_file
-from diamond.runtime.planning.search import Search
+from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.tools.autoconfig.candidates import Candidate
+from diamond.runtime.tools.autoconfig.goals import Goal
+from diamond.runtime.tools.autoconfig.planner import search_file
+from diamond.runtime.tools.autoconfig.search import Search
 
 Exchange = tuple[str, str]
 # The speeds of one host, by the task whose step was timed on it.

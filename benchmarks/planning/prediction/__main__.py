@@ -37,8 +37,8 @@ from diamond.compiler.cost.step_time import StepTime, estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimation.estimates import add_work
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.estimates import probes
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.planning import probes
 
 Record = dict[str, Any]
 

@@ -16,7 +16,7 @@ from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary import AllReduce, NoCompression
-from diamond.runtime.planning import probes
+from diamond.runtime.assembly.estimates import probes
 
 SHAPES = ((256, 112), (112, 336), (112, 112), (112, 448), (448, 112)) * 2
 # Each codec is timed among these numbers of members.

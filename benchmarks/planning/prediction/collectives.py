@@ -25,7 +25,7 @@ from benchmarks.thin_links.frontier.paces import shape_links
 from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import estimate_message_seconds
-from diamond.runtime.processes import Peers
+from diamond.runtime.base.processes import Peers
 
 KINDS = (
     "all-reduce",

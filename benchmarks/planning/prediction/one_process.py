@@ -18,9 +18,9 @@ from diamond.compiler.cost.machine import Machine
 from diamond.compiler.cost.step_time import estimate_step_time
 from diamond.compiler.program.estimation.estimates import add_work
 from diamond.dsl.load import load_text
+from diamond.runtime.assembly.estimates.probes import measure_machine
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.devices import prepare_devices
-from diamond.runtime.planning.probes import measure_machine
 
 SCHEME = """
 model mlp {{ width = 1024; layers = 2 }}

@@ -13,7 +13,7 @@ from typing import Any
 
 from benchmarks.common.network import Host, Line, confine, find_home, opened, relayed
 from diamond.runtime.actors.journal import read_events
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.run_layout import RunDirectory
 
 DIAMONDC = (sys.executable, "-m", "diamond.runtime.cli")
 SCHEME, POLICY, RUN, LOG = "study.diamond", "policy.diamond", "runs/study", "output.log"

@@ -28,8 +28,8 @@ from benchmarks.sites.flower import contenders
 from benchmarks.sites.flower.contenders import NUM_SITES, Terminal
 from benchmarks.sites.flower.study import MODELS, ROUND_STEPS, SITE_BATCH, write_scheme
 from diamond.dsl.load import load_text
-from diamond.runtime.data import Batch
-from diamond.runtime.data.readers.digits import open_digits
+from diamond.runtime.core.data import Batch
+from diamond.runtime.core.data.readers.digits import open_digits
 from diamond.runtime.federation.replicas.spec import plan_replicas
 
 CONTENDERS = {"diamond": contenders.Diamond, "flower": contenders.Flower}

@@ -12,8 +12,8 @@ import numpy as np
 from benchmarks.common.network import Host
 from benchmarks.sites.flower.study import LEARNING_RATE
 from diamond.runtime.actors.journal import read_events
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import RunDirectory
 
 NUM_SITES = 2
 PORT = 7070

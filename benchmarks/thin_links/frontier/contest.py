@@ -19,9 +19,9 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.training import Call
-from diamond.runtime.comparison.curves import Judge
-from diamond.runtime.data import Batch, Dataset
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.data import Batch, Dataset
+from diamond.runtime.core.tasks.task import make_task
+from diamond.runtime.tools.comparison.curves import Judge
 
 SCHEMES = Path(__file__).parent / "schemes"
 # Every so many windows of the held-out text judge a contender: 128 in all.

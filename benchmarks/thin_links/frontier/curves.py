@@ -22,8 +22,8 @@ import jax
 import diamond
 from benchmarks.thin_links.frontier.contest import open_contest
 from benchmarks.thin_links.frontier.torch_recipe import METHODS
-from diamond.runtime.comparison.curves import Judge, Spacing, Target, follow
 from diamond.runtime.devices import keep_memory
+from diamond.runtime.tools.comparison.curves import Judge, Spacing, Target, follow
 
 SPACING = Spacing(first=20, usual=12, least=4, most=50, is_relative=False)
 

@@ -32,10 +32,10 @@ from benchmarks.thin_links.frontier.contest import SCHEMES, Contest
 from benchmarks.thin_links.frontier.meter import print_step
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.processes import Peers
-from diamond.runtime.processes.cluster import Cluster
-from diamond.runtime.processes.join import join_cluster
-from diamond.runtime.training.session import Session
+from diamond.runtime.base.processes import Peers
+from diamond.runtime.base.processes.cluster import Cluster
+from diamond.runtime.base.processes.join import join_cluster
+from diamond.runtime.core.training.session import Session
 
 HEARTBEAT = 600
 CACHE = Path.home() / ".cache" / "diamond-frontier"

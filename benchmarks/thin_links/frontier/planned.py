@@ -13,9 +13,9 @@ from benchmarks.thin_links.frontier.contest import SCHEMES, scheme_of
 from benchmarks.thin_links.frontier.results import Choice
 from diamond.compiler.cost.machine import Machine
 from diamond.dsl.diagnostics.source import Source
-from diamond.runtime.planning.goals import Goal
-from diamond.runtime.planning.planner import search_file
-from diamond.runtime.planning.probes import measure_machine
+from diamond.runtime.assembly.estimates.probes import measure_machine
+from diamond.runtime.tools.autoconfig.goals import Goal
+from diamond.runtime.tools.autoconfig.planner import search_file
 
 # This is how the planner is told of the links between namespaces that nothing shapes.
 LINK = "10 Gbit/s, 50 us"

@@ -14,8 +14,8 @@ from benchmarks.thin_links.frontier.contenders import (
     Setting,
     Trial,
 )
-from diamond.runtime.comparison.curves import Point, count_steps_to
-from diamond.runtime.comparison.journal import Journal
+from diamond.runtime.tools.comparison.curves import Point, count_steps_to
+from diamond.runtime.tools.comparison.journal import Journal
 
 FILE = RESULTS / "frontier.jsonl"
 Points = list[Point]

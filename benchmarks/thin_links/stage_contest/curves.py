@@ -21,9 +21,15 @@ from benchmarks.thin_links.stage_contest.trials import (
 from benchmarks.thin_links.stage_contest.vocabulary import prepare_tokenizer
 from diamond.compiler.parallelism.stages.messages import encode_message
 from diamond.dsl.load import load_text
-from diamond.runtime.comparison.curves import NO_TARGET, Point, Spacing, Target, follow
-from diamond.runtime.data import Batch
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.data import Batch
+from diamond.runtime.core.tasks.task import make_task
+from diamond.runtime.tools.comparison.curves import (
+    NO_TARGET,
+    Point,
+    Spacing,
+    Target,
+    follow,
+)
 
 # An evaluation costs six steps. A curve that seeks a target gets more of them near it,
 # and another only needs those at the steps that set the targets.

@@ -21,8 +21,8 @@ from benchmarks.thin_links.stage_contest.trials import (
     COUNTED_MICROBATCHES,
     NUM_STAGES,
 )
-from diamond.compiler.compat import compile_traced
-from diamond.compiler.islands.stages.cut import StageFunction, StagePart
+from diamond.compiler.actors.stages.cut import StageFunction, StagePart
+from diamond.compiler.backend.compat import compile_traced
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.stages.messages import decode_message, encode_message
 from diamond.compiler.step.task import Batch, Params

@@ -23,8 +23,8 @@ from benchmarks.thin_links.stage_contest.trials import (
     Schedule,
     Trial,
 )
-from diamond.runtime.comparison.curves import Point, count_steps_to
-from diamond.runtime.comparison.journal import Journal, Key
+from diamond.runtime.tools.comparison.curves import Point, count_steps_to
+from diamond.runtime.tools.comparison.journal import Journal, Key
 
 JOURNAL = RESULTS / "stage_contest.jsonl"
 

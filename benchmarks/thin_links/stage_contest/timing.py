@@ -23,7 +23,7 @@ from benchmarks.thin_links.stage_contest.trials import (
     Schedule,
     Trial,
 )
-from diamond.runtime.comparison.curves import (
+from diamond.runtime.tools.comparison.curves import (
     Judge,
     Spacing,
     Target,

@@ -5,8 +5,8 @@ from pathlib import Path
 import tokenizers
 
 from benchmarks.thin_links.stage_contest.trials import TOKENIZER
-from diamond.runtime.data.corpus.default_text import read_standard_library
-from diamond.runtime.storage.files import write_atomic
+from diamond.runtime.base.storage.files import write_atomic
+from diamond.runtime.core.data.corpus.default_text import read_standard_library
 
 VOCAB_SIZE = 8192
 CACHE = Path.home() / ".cache" / "diamond-stage-contest"

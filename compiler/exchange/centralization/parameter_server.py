@@ -45,6 +45,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.backend.random_bits import Stream, fold_in, make_key
 from diamond.compiler.exchange.compression.none import none
 from diamond.compiler.exchange.contract import (
     SINGLE_MEMBER_REASON,
@@ -75,7 +76,6 @@ from diamond.compiler.exchange.payloads.shard_layout import (
 )
 from diamond.compiler.exchange.stragglers import drop_stragglers
 from diamond.compiler.exchange.wire import Wire
-from diamond.compiler.random_bits import Stream, fold_in, make_key
 from diamond.dsl.diagnostics.wording import format_count
 
 

@@ -33,6 +33,7 @@ import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
+from diamond.compiler.backend.random_bits import uniform
 from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
 from diamond.compiler.exchange.payloads.integers import (
@@ -43,7 +44,6 @@ from diamond.compiler.exchange.payloads.integers import (
     sum_blocks,
     unpack_bits,
 )
-from diamond.compiler.random_bits import uniform
 
 
 def qsgd(*, bits: int = 4, bucket: int = 512) -> Codec:

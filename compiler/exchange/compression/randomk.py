@@ -30,6 +30,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.backend.random_bits import Stream, bits, fold_in, make_key
 from diamond.compiler.exchange.contract import Compressor, Leaves, map_with_index
 from diamond.compiler.exchange.payloads.per_tensor import (
     add_residual,
@@ -43,7 +44,6 @@ from diamond.compiler.exchange.payloads.sparse import (
     zero_at,
 )
 from diamond.compiler.exchange.wire import Wire
-from diamond.compiler.random_bits import Stream, bits, fold_in, make_key
 
 
 class RandomKState(NamedTuple):

@@ -27,6 +27,7 @@ from typing import NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.backend.random_bits import Stream, fold_in, make_key, uniform
 from diamond.compiler.exchange.contract import (
     SINGLE_MEMBER_REASON,
     Compressor,
@@ -38,7 +39,6 @@ from diamond.compiler.exchange.payloads.finite_sums import floor_to_power_of_two
 from diamond.compiler.exchange.payloads.integers import pack_bits, unpack_bits
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route
-from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform
 
 # Break-even point of the two routes: (N-1)/4 <= 1.25 (N-1)/N holds up to N = 5.
 _MAX_GATHER_MEMBERS = 5

@@ -31,10 +31,16 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.backend.random_bits import (
+    Stream,
+    fold_in,
+    make_key,
+    uniform,
+    uniform_at,
+)
 from diamond.compiler.exchange.contract import Leaves, Rule
 from diamond.compiler.exchange.staleness import Versions, make_stale_rule, read_version
 from diamond.compiler.exchange.wire import Wire
-from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform, uniform_at
 
 
 def hogwild(

@@ -32,6 +32,7 @@ import jax
 import jax.numpy as jnp
 from jax.typing import DTypeLike
 
+from diamond.compiler.backend.random_bits import Stream, make_key
 from diamond.compiler.exchange.contract import (
     SINGLE_MEMBER_REASON,
     Codec,
@@ -52,7 +53,6 @@ from diamond.compiler.exchange.payloads.owners import select_local_row, send_to_
 from diamond.compiler.exchange.payloads.uncompressed import average_uncompressed
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import Route
-from diamond.compiler.random_bits import Stream, make_key
 
 # Unrolling the loop over members lets XLA fuse the additions. The limit bounds the
 # program size on large axes.

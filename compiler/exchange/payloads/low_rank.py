@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.random_bits import fold_in, make_key, uniform
+from diamond.compiler.backend.random_bits import fold_in, make_key, uniform
 
 
 def matmul(a: jax.Array, b: jax.Array) -> jax.Array:

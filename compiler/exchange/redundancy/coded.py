@@ -36,11 +36,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diamond.compiler.backend.random_bits import Stream
 from diamond.compiler.exchange.contract import Leaves, Rule
 from diamond.compiler.exchange.stragglers import sample_stragglers
 from diamond.compiler.exchange.wire import Wire
 from diamond.compiler.plan import MeshAxis
-from diamond.compiler.random_bits import Stream
 
 
 class CodedState(NamedTuple):

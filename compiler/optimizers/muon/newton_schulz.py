@@ -17,7 +17,7 @@ import functools
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.compat import HAS_SLOW_ROW_PRODUCTS, is_traced_for_cpu
+from diamond.compiler.backend.compat import HAS_SLOW_ROW_PRODUCTS, is_traced_for_cpu
 
 PRECONDITIONINGS = ("frobenius", "spectral", "aol", "schatten")
 # Each step of a run multiplies the rounding error of R by a^2 = 12, and a negative

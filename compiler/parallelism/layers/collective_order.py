@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.compat import jaxprs
+from diamond.compiler.backend.compat import jaxprs
 
 _COLLECTIVES = {
     "all_gather",

@@ -24,7 +24,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.custom_batching import custom_vmap
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.compat import call_cudnn_attention
+from diamond.compiler.backend.compat import call_cudnn_attention
 from diamond.compiler.parallelism.layers.blockwise_attention import (
     attend_in_blocks,
     attend_in_blocks_vjp,

@@ -32,7 +32,7 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.custom_batching import sequential_vmap
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.compat import is_traced_for_cpu
+from diamond.compiler.backend.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.expert import ExpertSlots
 from diamond.compiler.parallelism.layers.packing import Kernel, Packed, widen
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32

@@ -27,14 +27,14 @@ import jax.numpy as jnp
 from jax.extend import core
 from jax.sharding import Mesh
 
-from diamond.compiler.compat import (
+from diamond.compiler.backend.compat import (
     get_manual_device_kind,
     is_traced_for_cpu,
     iter_equations,
     make_splash_kernel,
     read_cudnn_version,
 )
-from diamond.compiler.compat.private import Fallback, needs_fallback
+from diamond.compiler.backend.compat.private import Fallback, needs_fallback
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
 from diamond.compiler.parallelism.layers.cudnn_attention import (
     MAX_PACKED_VALUES,

@@ -21,7 +21,7 @@ import jax
 import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.compat.meshes import is_traced_for_cpu
+from diamond.compiler.backend.compat.meshes import is_traced_for_cpu
 
 # On a CPU, a larger operand than this is not widened for the other one's gradient.
 MAX_WIDENED_VALUES = 2**27

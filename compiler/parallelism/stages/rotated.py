@@ -83,7 +83,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.typing import DTypeLike
 
-from diamond.compiler import random_bits
+from diamond.compiler.backend import random_bits
 from diamond.compiler.exchange.compression.cast import cast
 from diamond.compiler.exchange.payloads.integers import (
     pack_bits,

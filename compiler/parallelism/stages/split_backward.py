@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import jax
 from jax.extend import core
 
-from diamond.compiler.compat import is_var, read_atom, run_equations
+from diamond.compiler.backend.compat import is_var, read_atom, run_equations
 from diamond.compiler.parallelism.layers.packing import zero_packed
 
 Equations = Sequence[core.JaxprEqn]

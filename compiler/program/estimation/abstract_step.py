@@ -4,7 +4,7 @@ from typing import Any
 
 import jax
 
-from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr
 from diamond.compiler.plan import ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.program.estimation.liveness import (
     count_host_bytes,

@@ -6,7 +6,7 @@ from typing import Any
 
 from jax.extend import core
 
-from diamond.compiler.compat import (
+from diamond.compiler.backend.compat import (
     count_scan_operands,
     iter_equations,
     iter_inner_jaxprs,

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from jax.extend import core
 
-from diamond.compiler.compat import is_var, unwrap_jaxpr
+from diamond.compiler.backend.compat import is_var, unwrap_jaxpr
 
 SizeFn = Callable[[Any], int]  # Maps a jaxpr variable to its size in bytes.
 

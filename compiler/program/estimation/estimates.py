@@ -14,8 +14,8 @@ import jax
 from jax.extend import core
 from jax.sharding import AbstractDevice
 
-from diamond.compiler.collector import pause_collector
-from diamond.compiler.compat import (
+from diamond.compiler.backend.collector import pause_collector
+from diamond.compiler.backend.compat import (
     dce_jaxpr,
     iter_inner_jaxprs,
     make_abstract_mesh,

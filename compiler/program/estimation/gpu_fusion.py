@@ -15,7 +15,7 @@ from collections.abc import Container, Sequence
 
 from jax.extend import core
 
-from diamond.compiler.compat import iter_equations
+from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.program.estimation.dataflow import ArrayNode, OpNode
 
 _USUAL_GAPS_BYTES = 384 * 2**20

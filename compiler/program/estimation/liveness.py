@@ -24,8 +24,8 @@ from typing import Any
 import jax
 from jax.extend import core
 
-from diamond.compiler.compat import count_scan_operands, unwrap_jaxpr
-from diamond.compiler.convolutions import convolve
+from diamond.compiler.backend.compat import count_scan_operands, unwrap_jaxpr
+from diamond.compiler.backend.convolutions import convolve
 from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.program.estimation.dataflow import (
     ArrayNode,

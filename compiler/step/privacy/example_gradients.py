@@ -32,8 +32,13 @@ import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
 
-from diamond.compiler.compat import dce_jaxpr, is_traced_for_cpu, is_var, run_jaxpr
-from diamond.compiler.convolutions import factor_kernel_gradient
+from diamond.compiler.backend.compat import (
+    dce_jaxpr,
+    is_traced_for_cpu,
+    is_var,
+    run_jaxpr,
+)
+from diamond.compiler.backend.convolutions import factor_kernel_gradient
 from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.step.task import Batch

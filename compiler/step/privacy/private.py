@@ -4,10 +4,11 @@
 
 Here g_i is the gradient of example i, and C the bound on its norm. A device computes g
 before it communicates anything. Beside the examples, its batch brings the weights w_i,
-which are 0 for padding, the noise scale s, and the secret key of z. `runtime/privacy/`
-chooses all three, so the step knows nothing of the privacy budget or of how examples
-are sampled. If the run protects persons, an example is a fixed number of consecutive
-rows, which all belong to one person, and g_i is the mean of their gradients.
+which are 0 for padding, the noise scale s, and the secret key of z.
+`runtime/extensions/privacy/` chooses all three, so the step knows nothing of the
+privacy budget or of how examples are sampled. If the run protects persons, an example
+is a fixed number of consecutive rows, which all belong to one person, and g_i is the
+mean of their gradients.
 
 Nothing else that depends on the examples leaves the step, so the loss that it reports
 is always 0.
@@ -29,7 +30,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr
 from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.plan import Plan

@@ -2,7 +2,8 @@
 
 Such a number is kept in the optimizer's state, and the step reads it from there. optax
 uses some of its arguments in Python or only to initialize the state, so these stay
-constants of the program. `tests/runtime/tasks/test_varied.py` tries every argument.
+constants of the program. `tests/runtime/core/tasks/test_varied.py` tries every
+argument.
 """
 
 import re

@@ -1,7 +1,7 @@
 """Tells which pretrained model, or *base*, a scheme starts from."""
 
-from diamond.dsl.vocabulary.hub.imported import get_folder, get_source
-from diamond.dsl.vocabulary.hub.names import HubModel, parse_hub_model
+from diamond.dsl.vocabulary.external_models.imported import get_folder, get_source
+from diamond.dsl.vocabulary.external_models.names import HubModel, parse_hub_model
 from diamond.dsl.vocabulary.scheme import Scheme
 
 

@@ -26,8 +26,8 @@ from diamond.runtime.actors.rounds import protocol
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.rounds.stragglers import StragglerPolicy
 from diamond.runtime.actors.rounds.witnesses import StateTransfers
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.metrics import CONVERGED
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.metrics import CONVERGED
 
 
 class RoundCoordinator:

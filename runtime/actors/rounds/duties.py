@@ -30,13 +30,13 @@ from diamond.runtime.actors.rounds.state_transfer import (
     reset_private_state,
     select_plugin_state,
 )
-from diamond.runtime.data import Batch
-from diamond.runtime.processes.frozen_check import (
+from diamond.runtime.base.processes.frozen_check import (
     describe_damage,
     find_damaged,
     record_checksums,
 )
-from diamond.runtime.training.saving.restore import MergedPlace
+from diamond.runtime.core.data import Batch
+from diamond.runtime.core.training.saving.restore import MergedPlace
 
 
 class Duties(ABC):

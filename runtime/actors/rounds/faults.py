@@ -8,9 +8,12 @@ checked. Only if the value comes again does `train.non_finite` apply.
 from diamond.dsl.vocabulary import Train
 from diamond.runtime.actors.job import NonFiniteLossError, report_non_finite
 from diamond.runtime.actors.protocol import NonFinite, Repeat
+from diamond.runtime.base.processes.frozen_check import (
+    DamagedWeightsError,
+    limit_damages,
+)
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.failures import DeviceError
-from diamond.runtime.processes.frozen_check import DamagedWeightsError, limit_damages
-from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
 class FaultReporter:

@@ -10,7 +10,7 @@ messages are raised as exceptions, which unwind to the point where work resumes.
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from diamond.compiler.islands.collectives import Contribution
+from diamond.compiler.actors.collectives import Contribution
 from diamond.runtime.actors.messages import Array, Message, to_typed
 from diamond.runtime.actors.rounds import protocol
 from diamond.runtime.actors.transports.interface import Link

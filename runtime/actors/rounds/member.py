@@ -17,13 +17,13 @@ from diamond.runtime.actors.rounds.duties import Duties
 from diamond.runtime.actors.rounds.faults import FaultReporter
 from diamond.runtime.actors.rounds.inbox import Inbox, RollbackError
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.processes.frozen_check import (
+from diamond.runtime.base.processes.frozen_check import (
     DamagedWeightsError,
     check_frozen,
     find_damaged,
 )
-from diamond.runtime.training.profiler import Profiler
-from diamond.runtime.training.skipped_batches import NonFiniteError
+from diamond.runtime.core.training.profiler import Profiler
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 
 
 class Stepper(Protocol):

@@ -32,7 +32,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.compiler.islands.collectives import Contribution, evaluate_collective
+from diamond.compiler.actors.collectives import Contribution, evaluate_collective
 from diamond.compiler.step.task import SKIPPED, SQUARED_NORM
 from diamond.dsl.vocabulary import Quorum, Scheme
 from diamond.dsl.vocabulary.queries.members import count_witnesses, find_outer_replicas

@@ -11,8 +11,8 @@ from typing import Any
 
 import jax
 
-from diamond.compiler.islands.island import Island, PendingStep
-from diamond.compiler.islands.server import set_schedule_step
+from diamond.compiler.actors.island import Island, PendingStep
+from diamond.compiler.actors.server import set_schedule_step
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.actors.job import read_loss
@@ -25,15 +25,15 @@ from diamond.runtime.actors.rounds.state_transfer import (
     reset_drift_correction,
     reset_private_state,
 )
-from diamond.runtime.data import Batch, Prefetcher
-from diamond.runtime.processes.frozen_check import check_frozen
-from diamond.runtime.training.backends import MeshEngine
-from diamond.runtime.training.engine import Backend, Outputs, Wrapper
-from diamond.runtime.training.profiler import Profiler
-from diamond.runtime.training.schedule import crosses_multiple
-from diamond.runtime.training.session import Session
-from diamond.runtime.training.skipped_batches import NonFiniteError
-from diamond.runtime.training.stack import wrap_engine
+from diamond.runtime.base.processes.frozen_check import check_frozen
+from diamond.runtime.core.data import Batch, Prefetcher
+from diamond.runtime.core.training.backends import MeshEngine
+from diamond.runtime.core.training.engine import Backend, Outputs, Wrapper
+from diamond.runtime.core.training.profiler import Profiler
+from diamond.runtime.core.training.schedule import crosses_multiple
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
+from diamond.runtime.core.training.stack import wrap_engine
 
 
 class _RoundEngine(Wrapper):

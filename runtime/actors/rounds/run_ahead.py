@@ -13,13 +13,13 @@ import math
 from collections.abc import Callable
 from typing import NamedTuple
 
-from diamond.compiler.islands.island import Group, Island, PendingStep
-from diamond.compiler.islands.provisional import ProvisionalStates
-from diamond.compiler.islands.server import set_schedule_step
+from diamond.compiler.actors.island import Group, Island, PendingStep
+from diamond.compiler.actors.provisional import ProvisionalStates
+from diamond.compiler.actors.server import set_schedule_step
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.actors.rounds.protocol import Instruction, make_round_config
-from diamond.runtime.data import Batch
+from diamond.runtime.core.data import Batch
 
 
 class Forecast(NamedTuple):

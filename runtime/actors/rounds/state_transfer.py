@@ -28,7 +28,7 @@ from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Average, Local
 from diamond.dsl.vocabulary.queries.traits import count_queued_rounds
 from diamond.runtime.actors.messages import Array
-from diamond.runtime.checkpoints import leaves, resize
+from diamond.runtime.core.checkpoints import leaves, resize
 
 # Names of the private fields in the states of consistency rules and codecs.
 _DRIFT_FIELDS = {"correction"}

@@ -11,7 +11,7 @@ Event names and keys are part of the on-disk log format (see `journal`), in whic
 import math
 from dataclasses import dataclass, field
 
-from diamond.compiler.islands.server import Push
+from diamond.compiler.actors.server import Push
 from diamond.dsl.vocabulary.queries.members import count_batch_shards
 from diamond.runtime.actors.coordination import (
     STARTUP_GRACE_SECONDS,
@@ -26,8 +26,8 @@ from diamond.runtime.actors.roster import Roster
 from diamond.runtime.actors.server.model import ServerModel
 from diamond.runtime.actors.server.protocol import Compute, Evaluate, Gradient, Pull
 from diamond.runtime.actors.server.schedulers import make_scheduler
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.skipped_batches import NonFiniteError
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 
 
 @dataclass(slots=True)

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 import jax
 
-from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.wire_format import WireFormat
+from diamond.compiler.actors.island import Island
+from diamond.compiler.actors.wire_format import WireFormat
 from diamond.compiler.step.state import State, drop_dims
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.actors.job import Job, read_loss, report_non_finite
@@ -25,8 +25,8 @@ from diamond.runtime.actors.server.protocol import (
     Pull,
 )
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.data import Batch
-from diamond.runtime.training.skipped_batches import NonFiniteError
+from diamond.runtime.core.data import Batch
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 
 Residual = Array | jax.Array | None  # None if the codec has no error feedback
 

@@ -2,7 +2,7 @@
 
 The state lives unsharded on the launcher's CPU. Member processes only pull
 parameters and push gradients. `ServerCoordinator` decides which pushes form an update,
-and this module applies them with the rule from `compiler/islands/server.py`.
+and this module applies them with the rule from `compiler/actors/server.py`.
 """
 
 from collections.abc import Sequence
@@ -10,8 +10,8 @@ from collections.abc import Sequence
 import jax
 import numpy as np
 
-from diamond.compiler.islands.server import Push, make_update
-from diamond.compiler.islands.wire_format import WireFormat
+from diamond.compiler.actors.server import Push, make_update
+from diamond.compiler.actors.wire_format import WireFormat
 from diamond.compiler.step.frozen import find_frozen_leaves
 from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.parameter_average import ParameterAverage
@@ -19,8 +19,8 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Params
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.messages import Array
-from diamond.runtime.checkpoints.leaves import abstract_state
-from diamond.runtime.training.saving.restore import Place
+from diamond.runtime.core.checkpoints.leaves import abstract_state
+from diamond.runtime.core.training.saving.restore import Place
 
 
 class ServerModel:

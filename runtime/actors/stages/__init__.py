@@ -11,5 +11,5 @@ The coordinator and the members' loop are those of `../rounds/`.
    write to the other stages through a `mailbox.py`.
 3. `duties.py` gives a stage its data, and `saving.py` its part of the checkpoints.
 
-`compiler/islands/stages/` has what a stage computes.
+`compiler/actors/stages/` has what a stage computes.
 """

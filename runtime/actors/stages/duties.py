@@ -4,13 +4,13 @@ These duties depend on whether the stage shares the run directory and the data w
 other stages, whereas its training does not.
 """
 
-from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.rounds.duties import Duties
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.mailbox import Mailbox
-from diamond.runtime.data import Batch
+from diamond.runtime.core.data import Batch
 
 
 class StageDuties(Duties):

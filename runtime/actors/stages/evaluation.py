@@ -19,7 +19,7 @@ from diamond.compiler.step.task import Params, resize_batch
 from diamond.runtime.actors.protocol import Measured
 from diamond.runtime.actors.rounds.witnesses import take_means
 from diamond.runtime.actors.stages.duties import StageDuties
-from diamond.runtime.training.evaluation.site_metrics import evaluate_by_site
+from diamond.runtime.core.training.evaluation.site_metrics import evaluate_by_site
 
 HELD_OUT = "held out"
 RECEIPT = "receipt"

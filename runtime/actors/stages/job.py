@@ -12,22 +12,22 @@ from dataclasses import replace
 import jax
 import numpy as np
 
-from diamond.compiler.islands.stages.cut import StagePart, cut_model, find_holders
-from diamond.compiler.islands.stages.program import StageProgram
-from diamond.compiler.islands.stages.traffic import count_stage_bytes
+from diamond.compiler.actors.stages.cut import StagePart, cut_model, find_holders
+from diamond.compiler.actors.stages.program import StageProgram
+from diamond.compiler.actors.stages.traffic import count_stage_bytes
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.rounds.protocol import RoundConfig
-from diamond.runtime.checkpoints.stacks import BLOCKS_KEY, SEPARATE
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.checkpoints.stacks import BLOCKS_KEY, SEPARATE
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.saving.run_store import describe_session
+from diamond.runtime.core.training.schedule import make_schedule
+from diamond.runtime.core.training.session import Session
 from diamond.runtime.failures import wrap_value_errors
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.saving.run_store import describe_session
-from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.session import Session
 
 
 class StageJob(Job):

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import jax
 
-from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.messages import to_typed
@@ -16,9 +16,9 @@ from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.mailbox import Mailbox
 from diamond.runtime.actors.stages.step import StageStepper
 from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.core.training.profiler import Profiler
 from diamond.runtime.devices import limit_kept_memory
 from diamond.runtime.failures import wrap_value_errors
-from diamond.runtime.training.profiler import Profiler
 
 
 def ask_for_host(link: Link) -> int:

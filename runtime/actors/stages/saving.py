@@ -7,7 +7,7 @@ import dataclasses
 import warnings
 from collections.abc import Iterator, Sequence
 
-from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.messages import Array, Message
@@ -17,13 +17,13 @@ from diamond.runtime.actors.stages.duties import StageDuties
 from diamond.runtime.actors.stages.evaluation import evaluate_stage
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.mailbox import Mailbox, MailboxStore
-from diamond.runtime.checkpoints.layout import BLOCKS_KEY
-from diamond.runtime.checkpoints.parts import PartStore
-from diamond.runtime.checkpoints.resize import find_per_replica_names
+from diamond.runtime.base.processes.peers import CoordinatedPeers
+from diamond.runtime.core.checkpoints.layout import BLOCKS_KEY
+from diamond.runtime.core.checkpoints.parts import PartStore
+from diamond.runtime.core.checkpoints.resize import find_per_replica_names
+from diamond.runtime.core.training.saving.restore import RecutPlace, StagePlace, restore
+from diamond.runtime.core.training.saving.start import recall_start
 from diamond.runtime.failures import Failure
-from diamond.runtime.processes.peers import CoordinatedPeers
-from diamond.runtime.training.saving.restore import RecutPlace, StagePlace, restore
-from diamond.runtime.training.saving.start import recall_start
 
 _RESTART_WARNING = (
     "the checkpoint was saved {how}, so the replicas go on from their mean, and their "

@@ -25,14 +25,14 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.islands.provisional import ProvisionalStates
-from diamond.compiler.islands.stages.cut import find_holders
-from diamond.compiler.islands.stages.delayed import (
+from diamond.compiler.actors.provisional import ProvisionalStates
+from diamond.compiler.actors.stages.cut import find_holders
+from diamond.compiler.actors.stages.delayed import (
     ExchangeValues,
     select_sending,
 )
-from diamond.compiler.islands.stages.groups import GroupCalls, waits_for_group
-from diamond.compiler.islands.stages.passes import Sums
+from diamond.compiler.actors.stages.groups import GroupCalls, waits_for_group
+from diamond.compiler.actors.stages.passes import Sums
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.program.footprints import count_shard_bytes
 from diamond.compiler.step.state import State, StateArrays
@@ -45,8 +45,8 @@ from diamond.runtime.actors.rounds.state_transfer import reset_drift_correction
 from diamond.runtime.actors.stages.duties import StageDuties
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.actors.transports.threads import MemberThread
-from diamond.runtime.data import Batch
-from diamond.runtime.training.profiler import Profiler
+from diamond.runtime.core.data import Batch
+from diamond.runtime.core.training.profiler import Profiler
 
 ACTIVATIONS = "activations"
 GRADIENTS = "gradients"

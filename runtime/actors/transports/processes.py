@@ -21,9 +21,9 @@ from collections.abc import Mapping, Sequence
 from diamond.runtime.actors.messages import Message, encode_message, receive_message
 from diamond.runtime.actors.transports.interface import Inbox, ListenerTransport
 from diamond.runtime.actors.transports.peer_routes import PEERS_ENV
+from diamond.runtime.base.supervisor.blame import describe_exit
+from diamond.runtime.base.supervisor.workers import kill_process, start_process
 from diamond.runtime.devices import assign_devices
-from diamond.runtime.supervisor.blame import describe_exit
-from diamond.runtime.supervisor.workers import kill_process, start_process
 
 # Environment variables that pass a member its socket descriptor and heartbeat timeout.
 SOCKET_ENV = "DIAMOND_COORDINATOR_SOCKET"

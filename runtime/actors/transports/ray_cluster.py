@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 
 import ray
 
+from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.failures import SetupError, format_reason
-from diamond.runtime.system.extras import format_extra_command
 
 AUTH_MODE_ENV = "RAY_AUTH_MODE"
 MIN_VERSION = (2, 61)

@@ -28,8 +28,8 @@ from diamond.runtime.actors.transports.processes import (
     BEATS_PER_TIMEOUT,
     ProcessTransport,
 )
+from diamond.runtime.base.storage.visibility import refresh
 from diamond.runtime.failures import format_reason
-from diamond.runtime.storage.visibility import refresh
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,11 +12,11 @@ from typing import Any
 import click
 
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
+from diamond.runtime.base.storage.run_layout import PRIVACY_FILE
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_json
 from diamond.runtime.cli.scheme import load_policy
-from diamond.runtime.storage.run_layout import PRIVACY_FILE
-from diamond.runtime.system.notes import as_warning
 
 _LIMITS = "epsilon", "delta"
 _COLUMNS = "date", "study", "unit", *_LIMITS
@@ -40,8 +40,8 @@ def audit(run: Path, output_format: str) -> None:
     the policy's file as RUN, it shows only that.
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
+    from diamond.runtime.extensions.privacy.ledger import locate_budget, read_ledger
     from diamond.runtime.federation.site.audit import summarize_audit
-    from diamond.runtime.privacy.ledger import locate_budget, read_ledger
 
     if run.is_file():
         policy = str(run).removesuffix(".budget")
@@ -64,7 +64,7 @@ def audit(run: Path, output_format: str) -> None:
 
 def _summarize_budget(path: Path) -> dict[str, Any]:
     """Returns a policy's limits, and the runs that the file beside it records."""
-    from diamond.runtime.privacy.ledger import read_ledger
+    from diamond.runtime.extensions.privacy.ledger import read_ledger
 
     ledger, file = read_ledger(path), path.with_suffix("")
     policy = load_policy(str(file)) if file.is_file() else None

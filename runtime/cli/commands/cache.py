@@ -8,10 +8,10 @@ from typing import Any
 import click
 
 from diamond.dsl.diagnostics.wording import escape_text, format_bytes, format_table
+from diamond.runtime.base.storage.caches import inventory, marks, rule
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_error, print_json
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.storage.caches import inventory, marks, rule
 
 
 @click.command(

@@ -26,7 +26,7 @@ from diamond.runtime.failures import InvalidSchemeError
 
 if TYPE_CHECKING:
     from diamond.compiler.cost.machine import Engine
-    from diamond.runtime.comparison.curves import Target
+    from diamond.runtime.tools.comparison.curves import Target
 
 
 def _parse_target(
@@ -51,7 +51,7 @@ def _parse_target(
     if metric == "accuracy" and value > 1:
         raise click.BadParameter(f"an accuracy is at most 1: write {value / 100:g}")
 
-    from diamond.runtime.comparison.curves import make_target
+    from diamond.runtime.tools.comparison.curves import make_target
 
     better = {">": "higher", "<": "lower"}.get(sign)
     return make_target(Best(metric=metric, better=better), value if match[3] else None)
@@ -282,7 +282,7 @@ def compare(
     if plot_path:
         plot_path = prepare_chart(plot_path, "compare")
 
-    from diamond.runtime.comparison.variants import VariantLoader, list_variants
+    from diamond.runtime.tools.comparison.variants import VariantLoader, list_variants
 
     variants = list_variants(files, sweeps, plain)
     loader = VariantLoader(print_diagnostics, overrides, link=link, steps=steps)
@@ -299,7 +299,7 @@ def compare(
         )
 
     from diamond.runtime.cli.compare_training import compare_training
-    from diamond.runtime.comparison.curves import make_target
+    from diamond.runtime.tools.comparison.curves import make_target
 
     return compare_training(
         variants,

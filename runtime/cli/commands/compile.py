@@ -72,9 +72,11 @@ def compile(
         return
 
     with freeze_imports():
-        from diamond.runtime.assembly.homes import open_root
+        from diamond.runtime.assembly.run_storage import open_root
         from diamond.runtime.assembly.session import open_session
-        from diamond.runtime.hub.pretrained.start import warn_of_missing_weights
+        from diamond.runtime.extensions.external_models.pretrained.start import (
+            warn_of_missing_weights,
+        )
 
     root = open_root(data_root or Path(file).parent, scheme, print_note)
     is_for_target = scheme.accelerator is not None and num_devices is None

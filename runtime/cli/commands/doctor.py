@@ -1,7 +1,7 @@
 """`diamondc doctor`: tests Diamond on the devices at hand.
 
 The command joins other processes as `diamondc run` does, or starts them through the
-supervisor of `diamondc launch`. The checks themselves are in `runtime.doctor`.
+supervisor of `diamondc launch`. The checks themselves are in `runtime.tools.doctor`.
 """
 
 import math
@@ -125,9 +125,9 @@ def doctor(
         has_one_output = os.path.sameopenfile(1, 2)
         peers = process.join("the doctor", heartbeat)
         with freeze_imports():
-            from diamond.runtime.console.progress import NoProgress
-            from diamond.runtime.console.progress_bar import open_progress
-            from diamond.runtime.doctor.examination import CHECKS, Examination
+            from diamond.runtime.base.console.progress import NoProgress
+            from diamond.runtime.base.console.progress_bar import open_progress
+            from diamond.runtime.tools.doctor.examination import CHECKS, Examination
 
         if unknown := set(names) - set(CHECKS):
             raise SetupError(

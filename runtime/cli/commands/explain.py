@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from diamond.compiler.collector import pause_collector
+from diamond.compiler.backend.collector import pause_collector
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.vocabulary import Policy
 from diamond.dsl.vocabulary.site_data import Descriptions
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from diamond.compiler.cost.machine import Machine
     from diamond.compiler.plan import Plan
     from diamond.compiler.program.certificate.certify import Certificate
-    from diamond.runtime.training.session import Session
+    from diamond.runtime.core.training.session import Session
 
 
 @click.command(
@@ -147,20 +147,25 @@ def explain(
 
     # Import JAX only after the scheme has loaded, so that errors appear immediately.
     with freeze_imports():
-        from diamond.runtime.assembly.answer import NO_DEVICE
         from diamond.runtime.assembly.data import open_present_sites
-        from diamond.runtime.assembly.explanation import answer_session
-        from diamond.runtime.assembly.homes import open_root
-        from diamond.runtime.assembly.session import open_session
-        from diamond.runtime.assembly.stages import (
+        from diamond.runtime.assembly.estimates.calibration import find_machine
+        from diamond.runtime.assembly.estimates.explanation import answer_session
+        from diamond.runtime.assembly.estimates.run import NO_DEVICE
+        from diamond.runtime.assembly.estimates.stages import (
             find_runnable_stages,
             has_stage_hosts,
             report_stages,
         )
+        from diamond.runtime.assembly.run_storage import open_root
+        from diamond.runtime.assembly.session import open_session
+        from diamond.runtime.base.system.notes import (
+            as_warning,
+            pass_warnings_and_waits,
+        )
+        from diamond.runtime.extensions.external_models.pretrained.start import (
+            warn_of_missing_weights,
+        )
         from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
-        from diamond.runtime.hub.pretrained.start import warn_of_missing_weights
-        from diamond.runtime.planning.calibration import find_machine
-        from diamond.runtime.system.notes import as_warning, pass_warnings_and_waits
 
     certify = certify or num_devices is not None
     device = scheme.accelerator if certify and num_devices is None else None
@@ -259,11 +264,11 @@ def _report_mesh(
     memory is that on `engine`, or if that is None, on the one that suits the scheme.
     """
     from diamond.compiler.program.peak_memory import describe_peaks
-    from diamond.runtime import targets
-    from diamond.runtime.assembly import explanation
+    from diamond.runtime.assembly.estimates import explanation
+    from diamond.runtime.base import targets
+    from diamond.runtime.core.tasks.user_code.user_codec import describe_own_codecs
     from diamond.runtime.devices import count_usable_bytes
     from diamond.runtime.federation.replicas.link_bytes import describe_link
-    from diamond.runtime.tasks.user_code.user_codec import describe_own_codecs
 
     scheme, compiled = session.scheme, {}
     if certify:
@@ -297,8 +302,8 @@ def _report_mesh(
 
 def _check_traffic(session: "Session", policies: dict[Path, Policy]) -> None:
     """Raises the error that `run` would, if the planned traffic violates a policy."""
-    from diamond.runtime.data.python.user_datasets import count_held_out
-    from diamond.runtime.policy.daily_limit import enforce_policies
+    from diamond.runtime.core.data.python.user_datasets import count_held_out
+    from diamond.runtime.extensions.policy.daily_limit import enforce_policies
 
     evaluates = count_held_out(session.data) > 0
     enforce_policies(session.scheme, session.plan, policies, evaluates=evaluates)
@@ -335,11 +340,11 @@ def _build_json_report(
     from diamond.compiler.program.explanation.interruptions import (
         serialize_interruptions,
     )
-    from diamond.runtime.assembly.explanation import list_disclosures
-    from diamond.runtime.data.sites.dataset import SiteDataset
+    from diamond.runtime.assembly.estimates.explanation import list_disclosures
+    from diamond.runtime.core.data.sites.dataset import SiteDataset
     from diamond.runtime.deprecated import add_old_plan_keys
+    from diamond.runtime.extensions.privacy.promise import make_promise
     from diamond.runtime.federation.replicas.link_bytes import estimate_link_bytes
-    from diamond.runtime.privacy.promise import make_promise
 
     listed = replace(session.plan, flops=plan.flops)
     report: dict[str, Any] = {

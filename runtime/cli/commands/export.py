@@ -9,10 +9,10 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.plugin import plugins
-from diamond.runtime.system.notes import as_warning
 
 
 @click.command(

@@ -16,9 +16,9 @@ import click
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.runtime.base.storage.files import open_atomic, remove_partials
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import get_exit_code, print_diagnostics, print_note
-from diamond.runtime.storage.files import open_atomic, remove_partials
 
 STDIN = "-"
 

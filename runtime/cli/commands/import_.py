@@ -1,7 +1,7 @@
 """`diamondc import`: converts a pretrained model, so that it trains without PyTorch.
 
-`runtime/hub/imported/importing.py` does the conversion. This module's name ends in an
-underscore because `import` is a keyword of Python.
+`runtime/extensions/external_models/imported/importing.py` does the conversion. This
+module's name ends in an underscore because `import` is a keyword of Python.
 """
 
 import json
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from diamond.dsl.vocabulary.hub.names import is_hub_name, parse_hub_model
+from diamond.dsl.vocabulary.external_models.names import is_hub_name, parse_hub_model
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 
@@ -51,14 +51,16 @@ def import_(folder: Path, to: Path, **sizes: int | None) -> None:
     # objects. Arrays are freed without the collector, since they are in no cycles.
     with freeze_imports():
         # Deferred so that `diamondc --help` does not import JAX.
-        from diamond.runtime.hub.imported.importing import (
+        from diamond.runtime.extensions.external_models.imported.importing import (
             import_folder,
             import_from_hub,
         )
 
         settings = f"folder = {json.dumps(str(to), ensure_ascii=False)}"
         if _is_on_hub(folder):
-            from diamond.runtime.hub.remote.client import resolve_model
+            from diamond.runtime.extensions.external_models.hub.client import (
+                resolve_model,
+            )
 
             model = resolve_model(str(folder), click.echo)
             data = import_from_hub(model, to, click.echo, **sizes)

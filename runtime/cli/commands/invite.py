@@ -12,16 +12,16 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.base.storage.lock import find_owner
+from diamond.runtime.base.storage.masks import read_masks
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.sites import label_sites
+from diamond.runtime.base.storage.steps_at_risk import Risk, find_risk
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli import options
 from diamond.runtime.cli.join_line import explain_join_lines, format_join_line
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.lock import find_owner
-from diamond.runtime.storage.masks import read_masks
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import label_sites
-from diamond.runtime.storage.steps_at_risk import Risk, find_risk
-from diamond.runtime.system.notes import as_warning
 
 # `serve` is often started in the background just before. It gets this long to take its
 # run directory, and from then on as long as it needs.

@@ -22,6 +22,9 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
+from diamond.runtime.base.storage.sites import LIST_FILE
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.base.system.stop_signals import raise_on_stop_signals
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure
@@ -39,9 +42,6 @@ from diamond.runtime.cli.site_data import site_data
 from diamond.runtime.cli.upload_limit import upload_limit
 from diamond.runtime.devices import choose_heap, claim_gpu_memory
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.sites import LIST_FILE
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.system.stop_signals import raise_on_stop_signals
 
 MAX_MAIL_BYTES = 2**20
 # The audit log records in these words how a consent was given.
@@ -164,11 +164,11 @@ def join(
     from diamond.runtime.federation.network.invitation import read_invitation
 
     require_extra()
-    from diamond.runtime.console.progress_bar import open_progress
+    from diamond.runtime.base.console.progress_bar import open_progress
     from diamond.runtime.federation.network.peers import choose_port
 
     if parent_pid := os.environ.get(PARENT_ENV):
-        from diamond.runtime.processes.peer_failure import die_with_parent
+        from diamond.runtime.base.processes.peer_failure import die_with_parent
 
         die_with_parent(int(parent_pid))
     if address is not None and listen is None:

@@ -2,8 +2,8 @@
 
 The input is a `.diamond` file (a *scheme*) or a Python script. This module validates
 the options and builds the workers' command line. With the default *mesh* engine, all
-workers run one SPMD program and `runtime.supervisor` restarts them together after a
-failure. With the *actors* engine (see `launch_actors`), workers run independent
+workers run one SPMD program and `runtime.base.supervisor` restarts them together after
+a failure. With the *actors* engine (see `launch_actors`), workers run independent
 programs and are replaced individually.
 """
 
@@ -19,15 +19,15 @@ import click
 from diamond.dsl.needs import Option
 from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.base.processes.elastic import ElasticMesh, find_elastic_mesh
+from diamond.runtime.base.processes.layout import count_local_devices
+from diamond.runtime.base.storage.bucket_paths import show_urls
 from diamond.runtime.cli import options
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, HostRange, LaunchOptions
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_policy, load_scheme
 from diamond.runtime.failures import SetupError
-from diamond.runtime.processes.elastic import ElasticMesh, find_elastic_mesh
-from diamond.runtime.processes.layout import count_local_devices
-from diamond.runtime.storage.bucket_paths import show_urls
 
 TRAINING_FLAGS = (
     "--overlap",
@@ -279,8 +279,8 @@ def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         )
         return
 
-    from diamond.runtime.homes import find_home
-    from diamond.runtime.supervisor.templates import TEMPLATES, SchedulerJob
+    from diamond.runtime.base.run_storage import find_home
+    from diamond.runtime.base.supervisor.templates import TEMPLATES, SchedulerJob
 
     reason = (
         "is only for processes that launch supervises: omit it with --print, and use "
@@ -308,7 +308,7 @@ def _supervise_workers(
     elastic_mesh: ElasticMesh | None = None,
 ) -> None:
     """Runs `diamondc *command` in local workers, restarting them after failures."""
-    from diamond.runtime.supervisor import ElasticConfig, LaunchConfig, supervise
+    from diamond.runtime.base.supervisor import ElasticConfig, LaunchConfig, supervise
 
     rejoin_seconds = args.rejoin_seconds or DEFAULT_REJOIN_SECONDS
     config = LaunchConfig(

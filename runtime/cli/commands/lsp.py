@@ -1,16 +1,16 @@
 """`diamondc lsp`: starts the language server for an editor of `.diamond` files.
 
-The server is in `runtime/editor/`. It imports no JAX, so that it answers at once.
+The server is in `runtime/tools/editor/`. It imports no JAX, so that it answers at once.
 """
 
 import os
 
 import click
 
+from diamond.runtime.base.system.extras import explain_missing_extra
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.plugin import import_plugins
-from diamond.runtime.system.extras import explain_missing_extra
 
 
 @click.command(
@@ -37,7 +37,7 @@ def lsp(plugin_files: tuple[str, ...]) -> None:
     """
     problem = "the language server requires pygls 1.3"
     with explain_missing_extra("lsp", problem), freeze_imports():
-        from diamond.runtime.editor.server import serve
+        from diamond.runtime.tools.editor.server import serve
     with os.fdopen(os.dup(1), "wb") as output:
         # The protocol keeps the real stdout to itself. Whatever a plugin prints goes to
         # stderr, since the editor would mistake it for a message.

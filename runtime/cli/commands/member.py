@@ -12,6 +12,10 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.base.processes.peer_failure import die_with_parent
+from diamond.runtime.base.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.base.system.libraries import explain_library_errors
+from diamond.runtime.base.system.plugin_errors import as_plugin_failure
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_error
 from diamond.runtime.cli.plugin import plugins
@@ -21,10 +25,6 @@ from diamond.runtime.failures import (
     InvalidSchemeError,
     PeerLostError,
 )
-from diamond.runtime.processes.peer_failure import die_with_parent
-from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
-from diamond.runtime.system.libraries import explain_library_errors
-from diamond.runtime.system.plugin_errors import as_plugin_failure
 
 
 @click.command(hidden=True)

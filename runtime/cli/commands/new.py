@@ -3,7 +3,7 @@
 Its files are rendered in memory, from a template (`new_templates.py`) or from a model's
 config and the user's machines (`new_sites.py`). This module writes either all of them
 or none, and then prints the commands to try next. A planned project is written by
-`tuning/` instead.
+`fine_tuning/` instead.
 """
 
 import contextlib
@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING
 import click
 
 from diamond.dsl.vocabulary.base.constraints import to_identifier
+from diamond.runtime.base.storage.files import to_local_path
+from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.new_templates import TEMPLATES, Files, Template, render_project
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.storage.files import to_local_path
-from diamond.runtime.system.extras import format_extra_command
 
 if TYPE_CHECKING:
-    from diamond.runtime.cli.tuning.homes import Home
+    from diamond.runtime.cli.fine_tuning.site_machines import Home
 
 EPILOG = "\n".join(
     [
@@ -132,9 +132,12 @@ def new(
     if (fields or start) and not chats:
         raise click.UsageError("--fields and --start need --chats")
     if model or sites or chats:
+        from diamond.runtime.cli.fine_tuning.names import find_chats, parse_model
+        from diamond.runtime.cli.fine_tuning.site_machines import (
+            list_cards,
+            parse_homes,
+        )
         from diamond.runtime.cli.new_sites import is_on_hub, render_sites
-        from diamond.runtime.cli.tuning.homes import list_cards, parse_homes
-        from diamond.runtime.cli.tuning.names import find_chats, parse_model
 
         if not model or not sites or template != "digits":
             raise click.UsageError(
@@ -181,8 +184,8 @@ def _write_tuning(
     homes: "tuple[Home, ...]",
 ) -> None:
     """Writes a planned scheme, and prints its summary and the next commands."""
-    from diamond.runtime.console.progress import Progress, ProgressLines
-    from diamond.runtime.console.progress_bar import ProgressBar
+    from diamond.runtime.base.console.progress import Progress, ProgressLines
+    from diamond.runtime.base.console.progress_bar import ProgressBar
 
     _check_absent([file])
     # Somebody waits for this command even if it has no terminal, as in a notebook.
@@ -190,7 +193,7 @@ def _write_tuning(
     if sys.stderr.isatty():
         progress = ProgressBar(sys.stderr)
     with progress.show_activity("starting"), freeze_imports():
-        from diamond.runtime.cli.tuning.project import write_project
+        from diamond.runtime.cli.fine_tuning.project import write_project
     summary, commands = write_project(
         file, model, chats, homes, progress, fields=fields, start=start
     )

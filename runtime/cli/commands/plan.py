@@ -1,6 +1,7 @@
 """`diamondc plan`: chooses a value for each `auto` of a `.diamond` file.
 
-The search is in `runtime.planning`. This module has the options, and writes the file.
+The search is in `runtime.tools.autoconfig`. This module has the options, and writes the
+file.
 """
 
 import math
@@ -22,10 +23,10 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 if TYPE_CHECKING:
     from diamond.compiler.cost.machine import Engine
-    from diamond.runtime.planning.goals import Goal, Objective
-    from diamond.runtime.planning.offers import Offer
-    from diamond.runtime.planning.report import Row
-    from diamond.runtime.planning.search import Search
+    from diamond.runtime.tools.autoconfig.goals import Goal, Objective
+    from diamond.runtime.tools.autoconfig.offers import Offer
+    from diamond.runtime.tools.autoconfig.report import Row
+    from diamond.runtime.tools.autoconfig.search import Search
 
 
 @click.command(
@@ -140,8 +141,8 @@ def plan(
     if plot_path:
         plot_path = prepare_chart(plot_path, "plan")
     with freeze_imports():
-        from diamond.runtime.assembly.homes import open_root
-        from diamond.runtime.planning import offers, planner, report
+        from diamond.runtime.assembly.run_storage import open_root
+        from diamond.runtime.tools.autoconfig import offers, planner, report
 
     goal = _make_goal(objective, budgets)._replace(engine=engine, is_direct=direct)
     scheme = planner.load_any(source, overrides)
@@ -194,7 +195,7 @@ def plan(
 
 
 def _make_goal(objective: "Objective", budgets: Sequence[str]) -> "Goal":
-    from diamond.runtime.planning.goals import Goal
+    from diamond.runtime.tools.autoconfig.goals import Goal
 
     goal = Goal(objective)
     for text in budgets:
@@ -207,8 +208,8 @@ def _make_goal(objective: "Objective", budgets: Sequence[str]) -> "Goal":
 
 def _plot(search: "Search", rows: "Sequence[Row]", path: Path) -> None:
     """Plots the rows over the outermost open axis, or else the outermost link."""
-    from diamond.runtime.planning.chart import plot_bandwidths
-    from diamond.runtime.planning.report import OTHER_TARIFFS
+    from diamond.runtime.tools.autoconfig.chart import plot_bandwidths
+    from diamond.runtime.tools.autoconfig.report import OTHER_TARIFFS
 
     axis = search.find_link(rows[0].candidate)
     if axis is None:
@@ -303,10 +304,10 @@ def _iter_checks(
 ) -> Iterator[str]:
     """Yields how to check the steps of a lossy choice, if one host can train it."""
     from diamond.dsl.support import list_objections
-    from diamond.runtime.comparison.measures import choose_engine
-    from diamond.runtime.planning.pipelines import iter_excesses
-    from diamond.runtime.planning.priors import iter_lossy_exchanges
-    from diamond.runtime.planning.published import is_small
+    from diamond.runtime.tools.autoconfig.pipelines import iter_excesses
+    from diamond.runtime.tools.autoconfig.priors import iter_lossy_exchanges
+    from diamond.runtime.tools.autoconfig.published import is_small
+    from diamond.runtime.tools.comparison.measures import choose_engine
 
     choice, engine = row.candidate, row.run.engine
     scheme = choice.scheme

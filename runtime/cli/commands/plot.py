@@ -1,8 +1,8 @@
 """`diamondc plot`: plots the loss or another metric of one or more runs.
 
 The curves are read from the metrics log of each run directory and drawn by
-`runtime.monitoring.plot`. matplotlib is an optional dependency, so that module is only
-imported when the command runs.
+`runtime.tools.monitoring.plot`. matplotlib is an optional dependency, so that module is
+only imported when the command runs.
 """
 
 from importlib import import_module
@@ -10,14 +10,14 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.base.system.extras import explain_missing_extra
 from diamond.runtime.cli import options
-from diamond.runtime.system.extras import explain_missing_extra
 
 
 def prepare_chart(path: Path, command: str) -> Path:
     """Like `check_chart_path`, but says how to install matplotlib if it is missing."""
     with explain_missing_extra("plot", "plotting requires matplotlib"):
-        import_module("diamond.runtime.monitoring.plot")
+        import_module("diamond.runtime.tools.monitoring.plot")
         from diamond.runtime.cli.chart_files import check_chart_path
     return check_chart_path(path, command)
 
@@ -67,9 +67,9 @@ def plot(runs: tuple[Path, ...], to: Path, axis: str | None, metric: str) -> Non
     """
     to = prepare_chart(to, "plot")
     from diamond.dsl.diagnostics.wording import format_count
-    from diamond.runtime.monitoring.curves import read_curve
-    from diamond.runtime.monitoring.plot import plot_curves
-    from diamond.runtime.training.saving.run_directory import list_runs
+    from diamond.runtime.core.training.saving.run_directory import list_runs
+    from diamond.runtime.tools.monitoring.curves import read_curve
+    from diamond.runtime.tools.monitoring.plot import plot_curves
 
     curves = [read_curve(run, metric) for run in runs or list_runs(Path("runs"))]
     left_out = plot_curves(curves, to, axis, metric)

@@ -9,11 +9,11 @@ from pathlib import Path
 import click
 
 from diamond.dsl.vocabulary.site_data import Descriptions
+from diamond.runtime.base.storage.program_cache import open_cache
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.site_data import site_data
-from diamond.runtime.storage.program_cache import open_cache
 
 
 @click.command(

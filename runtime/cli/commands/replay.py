@@ -60,11 +60,11 @@ def replay(run: Path, engine: str) -> None:
     )
     from diamond.runtime.actors.roles import compile_member
     from diamond.runtime.assembly.session import open_session
-    from diamond.runtime.checkpoints.compatibility import check_identity
-    from diamond.runtime.console.progress_bar import open_progress
+    from diamond.runtime.base.console.progress_bar import open_progress
+    from diamond.runtime.base.storage.run_layout import RunDirectory
+    from diamond.runtime.core.checkpoints.compatibility import check_identity
+    from diamond.runtime.core.training.saving.run_store import WAY_OUT
     from diamond.runtime.devices import prepare_devices
-    from diamond.runtime.storage.run_layout import RunDirectory
-    from diamond.runtime.training.saving.run_store import WAY_OUT
 
     events = select_last_launch(read_events(RunDirectory(run)))
     # The first event records the scheme's text and the directory of its data.

@@ -1,8 +1,8 @@
 """`diamondc report`: writes the results of training as a web page or a CSV file.
 
 This module chooses what to write by the ending of the output file and by the kind of
-input, which is a run, a hyperparameter sweep or a comparison. `runtime/reports/` makes
-the pages.
+input, which is a run, a hyperparameter sweep or a comparison. `runtime/tools/reports/`
+makes the pages.
 """
 
 from collections.abc import Sequence
@@ -11,13 +11,13 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.base.storage.run_layout import JOURNAL_FILE
+from diamond.runtime.base.system.extras import format_extra_command
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import SetupError, wrap_os_errors
-from diamond.runtime.storage.run_layout import JOURNAL_FILE
-from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.system.notes import as_warning
 
 
 @click.command(
@@ -80,9 +80,9 @@ def _write_page(source: Path, to: Path) -> Sequence[str]:
             "a page requires jinja2 and matplotlib: install them with "
             f"`{format_extra_command('statistics')}`"
         )
-    from diamond.runtime.reports.page import write_page
-    from diamond.runtime.reports.run import report_run
-    from diamond.runtime.reports.trials import report_comparison, report_sweep
+    from diamond.runtime.tools.reports.page import write_page
+    from diamond.runtime.tools.reports.run import report_run
+    from diamond.runtime.tools.reports.trials import report_comparison, report_sweep
 
     with wrap_os_errors(f"{source} cannot be read"):
         if source.is_file():

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import click
 
+from diamond.runtime.base.storage.sites import label_sites
+from diamond.runtime.base.storage.steps_at_risk import find_risk
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
-from diamond.runtime.storage.sites import label_sites
-from diamond.runtime.storage.steps_at_risk import find_risk
-from diamond.runtime.system.notes import as_warning
 
 
 @click.command(epilog=options.format_examples("diamondc revoke runs/study --site 1"))

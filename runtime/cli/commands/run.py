@@ -15,6 +15,8 @@ import click
 
 from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary.site_data import Descriptions
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.visibility import is_listed
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure
@@ -25,8 +27,6 @@ from diamond.runtime.cli.scheme import key_by_ledger, load_policy, load_scheme
 from diamond.runtime.cli.site_data import site_data
 from diamond.runtime.devices import claim_gpu_memory
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.visibility import is_listed
 
 
 @click.command(
@@ -120,17 +120,17 @@ def run(
             stack.enter_context(heartbeat.watch(patience_seconds, exit_with_failure))
 
         with freeze_imports():
-            from diamond.runtime.assembly.homes import open_origin, open_root
             from diamond.runtime.assembly.run import run_session
+            from diamond.runtime.assembly.run_storage import open_origin, open_root
             from diamond.runtime.assembly.session import open_session
-            from diamond.runtime.console.progress import NoProgress
-            from diamond.runtime.console.progress_bar import open_progress
+            from diamond.runtime.base.console.progress import NoProgress
+            from diamond.runtime.base.console.progress_bar import open_progress
+            from diamond.runtime.base.processes.peers import fail_together
+            from diamond.runtime.core.training.period_log import read_wire_bytes
             from diamond.runtime.inference.sums import read_fitted
-            from diamond.runtime.monitoring.tensorboard import (
+            from diamond.runtime.tools.monitoring.tensorboard import (
                 tensorboard as open_tensorboard,
             )
-            from diamond.runtime.processes.peers import fail_together
-            from diamond.runtime.training.period_log import read_wire_bytes
 
         # Every process writes heartbeats, but only rank 0 shows a progress bar.
         heartbeat.progress = NoProgress() if peers.rank else open_progress(sys.stderr)

@@ -13,11 +13,11 @@ from typing import Any
 
 import click
 
+from diamond.runtime.base.storage.program_cache import open_cache
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.failures import Failure
-from diamond.runtime.storage.program_cache import open_cache
 
 # These are the control characters, except for the tab and the line break.
 _CONTROL = re.compile(r"[\0-\x08\v-\x1f\x7f-\x9f]")

@@ -32,9 +32,9 @@ def script(file: str, arguments: str, **process_values: Any) -> None:
         # single-process mode.
         peers = process.join(Path(file).name, heartbeat)
 
-        from diamond.runtime.console.progress import NoProgress
-        from diamond.runtime.console.progress_bar import open_progress
-        from diamond.runtime.processes.launched import LAUNCHED, LaunchedProcess
+        from diamond.runtime.base.console.progress import NoProgress
+        from diamond.runtime.base.console.progress_bar import open_progress
+        from diamond.runtime.base.processes.launched import LAUNCHED, LaunchedProcess
 
         heartbeat.progress = NoProgress() if peers.rank else open_progress(sys.stderr)
         LAUNCHED.set(LaunchedProcess(peers, heartbeat))

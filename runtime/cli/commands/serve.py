@@ -17,6 +17,8 @@ from diamond.dsl.support import (
     check_served_support,
     choose_served_runner,
 )
+from diamond.runtime.base.storage.run_layout import split_checkpoint
+from diamond.runtime.base.storage.steps_at_risk import StepRange
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.next_steps import print_next_steps
@@ -24,8 +26,6 @@ from diamond.runtime.cli.own_site import OwnSite, name_site_directory
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.scheme import load_scheme
 from diamond.runtime.failures import InvalidSchemeError, SetupError
-from diamond.runtime.storage.run_layout import split_checkpoint
-from diamond.runtime.storage.steps_at_risk import StepRange
 
 
 def _parse_step_ranges(
@@ -191,13 +191,13 @@ def serve(
     resumes, and the sites return by themselves. The exit code is 0 only if the model
     has arrived here. Requires the extra `sites`.
     """
+    from diamond.runtime.core.training.saving.run_directory import open_run
     from diamond.runtime.federation.network.extra import require_extra
-    from diamond.runtime.training.saving.run_directory import open_run
 
     require_extra()
-    from diamond.runtime.console.progress_bar import open_progress
+    from diamond.runtime.base.console.progress_bar import open_progress
     from diamond.runtime.federation.network.addresses import Address, parse_address
-    from diamond.runtime.monitoring.live import describe_awaited
+    from diamond.runtime.tools.monitoring.live import describe_awaited
 
     scheme, source_map = load_scheme(file, overrides)
     runner = choose_served_runner(scheme, num_hosts)
@@ -255,7 +255,7 @@ def serve(
                 serve_sites,
             )
             from diamond.runtime.federation.messages.protocol import digest_plugins
-            from diamond.runtime.monitoring.tensorboard import (
+            from diamond.runtime.tools.monitoring.tensorboard import (
                 tensorboard as open_tensorboard,
             )
 

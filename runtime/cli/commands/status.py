@@ -1,6 +1,6 @@
 """`diamondc status`: prints the progress of training runs as a table or as JSON.
 
-`runtime.monitoring.status` reads everything from the run directories, without
+`runtime.tools.monitoring.status` reads everything from the run directories, without
 contacting the training processes. The command therefore also works for finished runs
 and for runs on other hosts that share the file system.
 """
@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING
 
 import click
 
+from diamond.runtime.base.storage.steps_at_risk import find_risk, read_last_step
 from diamond.runtime.cli import options
 from diamond.runtime.cli.output import print_json
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.steps_at_risk import find_risk, read_last_step
 
 if TYPE_CHECKING:
-    from diamond.runtime.monitoring.status import RunStatus
+    from diamond.runtime.tools.monitoring.status import RunStatus
 
 COLUMNS = ["run", "state", "step", "loss", "held out", "examples/s", "left", "saved"]
 
@@ -49,10 +49,10 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.diagnostics.wording import format_table
-    from diamond.runtime.monitoring.group_text import format_group
-    from diamond.runtime.monitoring.status import read_status
-    from diamond.runtime.privacy.promise import TITLE, format_promise
-    from diamond.runtime.training.saving.run_directory import list_runs
+    from diamond.runtime.core.training.saving.run_directory import list_runs
+    from diamond.runtime.extensions.privacy.promise import TITLE, format_promise
+    from diamond.runtime.tools.monitoring.group_text import format_group
+    from diamond.runtime.tools.monitoring.status import read_status
 
     run_dirs = runs or list_runs(Path("runs"))
     statuses = [read_status(run_dir) for run_dir in run_dirs]
@@ -81,7 +81,7 @@ def status(runs: tuple[Path, ...], output_format: str) -> None:
 
 def _format_row(run_status: "RunStatus") -> list[str]:
     """Returns one cell per entry of `COLUMNS`, with "-" for unknown values."""
-    from diamond.runtime.console.progress import format_duration, format_rate
+    from diamond.runtime.base.console.progress import format_duration, format_rate
 
     total = "" if run_status.steps is None else f"/{run_status.steps:,}"
     metrics = (
@@ -155,7 +155,7 @@ def _describe_members(run_status: "RunStatus") -> str:
 
 def _describe_archive(run_status: "RunStatus") -> str:
     """Returns a line with the steps that are kept for good, and the last one's path."""
-    from diamond.runtime.storage.run_layout import format_step_name
+    from diamond.runtime.base.storage.run_layout import format_step_name
 
     run, steps = run_status.run, run_status.archived
     return (

@@ -1,6 +1,7 @@
 """`diamondc sweep`: searches for good hyperparameters by training.
 
-This module has the options and prints the result. `runtime/sweeps/` runs the search.
+This module has the options and prints the result. `runtime/tools/sweeps/` runs the
+search.
 """
 
 import contextlib
@@ -13,18 +14,18 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from diamond.dsl.vocabulary import Best, Range
+from diamond.runtime.base.processes.layout import check_process_count
+from diamond.runtime.base.system.extras import format_extra_command
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli import options
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.output import print_diagnostics, print_json, print_note
 from diamond.runtime.cli.plugin import PLUGIN_FILES_KEY, plugins
 from diamond.runtime.cli.process import hosts, join_hosts, process_options
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.processes.layout import check_process_count
-from diamond.runtime.system.extras import format_extra_command
-from diamond.runtime.system.notes import as_warning
 
 if TYPE_CHECKING:
-    from diamond.runtime.sweeps.search import Search
+    from diamond.runtime.tools.sweeps.search import Search
 
 PICTURE = "sweep.png"
 
@@ -34,7 +35,7 @@ def _parse_time(
 ) -> float:
     if text is None:
         return math.inf
-    from diamond.runtime.planning.goals import Goal
+    from diamond.runtime.tools.autoconfig.goals import Goal
 
     with contextlib.suppress(ValueError):
         if (seconds := Goal().with_budget(text).seconds) < math.inf:  # Money fails..
@@ -134,11 +135,11 @@ def sweep(
     """
     with freeze_imports():
         from diamond.dsl.syntax.source_file import read_source
-        from diamond.runtime.comparison.identity import hash_plugins
-        from diamond.runtime.sweeps.report import describe_search, search_to_json
-        from diamond.runtime.sweeps.run import count_most_devices, run_sweep
-        from diamond.runtime.sweeps.search import Options, Search, load_subject
-        from diamond.runtime.training.trial import prepare_trials
+        from diamond.runtime.core.training.trial import prepare_trials
+        from diamond.runtime.tools.comparison.identity import hash_plugins
+        from diamond.runtime.tools.sweeps.report import describe_search, search_to_json
+        from diamond.runtime.tools.sweeps.run import count_most_devices, run_sweep
+        from diamond.runtime.tools.sweeps.search import Options, Search, load_subject
 
     subjects = [load_subject(read_source(x), overrides, len(files) == 1) for x in files]
     is_endless = any(isinstance(d, Range) for each in subjects for d in each.domains)
@@ -183,7 +184,7 @@ def _draw(search: "Search") -> Path | None:
     if all(trial.value is None for trial in search.trials):
         return None
     try:
-        from diamond.runtime.sweeps.chart import plot_search
+        from diamond.runtime.tools.sweeps.chart import plot_search
     except ImportError:
         print_note(
             f"for a picture, install matplotlib: `{format_extra_command('sweep')}`"

@@ -54,8 +54,8 @@ def tokenize(file: str, out: str, part: str, site: int | None, **given: Any) -> 
     # Deferred so that `diamondc --help` does not import JAX.
     from diamond.runtime.assembly.data import fill_site_patterns
     from diamond.runtime.assembly.tokenizing import write_stores
-    from diamond.runtime.buckets.folders import Folder
-    from diamond.runtime.data.open import explain_missing_library
+    from diamond.runtime.core.data.open import explain_missing_library
+    from diamond.runtime.extensions.buckets.folders import Folder
 
     own: Any = fill_site_patterns(config, site or 0)
     if bool(own) == (site is None):

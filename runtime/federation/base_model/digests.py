@@ -21,25 +21,39 @@ from typing import Any, NamedTuple
 
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Chats, Scheme, Text, Transformer
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, parse_settings, read_config
+from diamond.dsl.vocabulary.external_models.hugging_face import (
+    CONFIG,
+    parse_settings,
+    read_config,
+)
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.runtime.assembly.pretrained import has_base
-from diamond.runtime.data.open import explain_missing_library
-from diamond.runtime.failures import SetupError, as_data_error
-from diamond.runtime.hub.pretrained.digests import BLAKE3, BaseWeights, UnequalBaseError
-from diamond.runtime.hub.pretrained.fetching import fetch_base, remove_damaged_weights
-from diamond.runtime.hub.pretrained.pins import (
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.untrusted_json import parse_json
+from diamond.runtime.base.system.notes import NoteFn
+from diamond.runtime.base.weights.safetensors import READ_ERRORS
+from diamond.runtime.core.data.open import explain_missing_library
+from diamond.runtime.extensions.external_models.pretrained.digests import (
+    BLAKE3,
+    BaseWeights,
+    UnequalBaseError,
+)
+from diamond.runtime.extensions.external_models.pretrained.fetching import (
+    fetch_base,
+    remove_damaged_weights,
+)
+from diamond.runtime.extensions.external_models.pretrained.pins import (
     match_pin,
     pin_or_refuse,
     read_pin,
     write_pin,
 )
-from diamond.runtime.hub.pretrained.shards import Shards, open_download
-from diamond.runtime.hub.pretrained.start import TOKENIZER
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.untrusted_json import parse_json
-from diamond.runtime.system.notes import NoteFn
-from diamond.runtime.weights.safetensors import READ_ERRORS
+from diamond.runtime.extensions.external_models.pretrained.shards import (
+    Shards,
+    open_download,
+)
+from diamond.runtime.extensions.external_models.pretrained.start import TOKENIZER
+from diamond.runtime.failures import SetupError, as_data_error
 
 WEIGHTS = "weights"
 SETTINGS = "settings"
@@ -271,8 +285,10 @@ def _iter_settings(scheme: Scheme, root: Path, has_data: bool) -> Iterator[_Sett
 
 def _iter_chat_settings(scheme: Scheme, data: Chats, root: Path) -> Iterator[_Setting]:
     with explain_missing_library("chats", "Jinja, tokenizers and pyarrow"):
-        from diamond.runtime.hub.chats import template
-        from diamond.runtime.hub.chats.dataset import read_model_files
+        from diamond.runtime.extensions.external_models.chats import template
+        from diamond.runtime.extensions.external_models.chats.dataset import (
+            read_model_files,
+        )
 
     base = scheme.train.pretrained
     files = read_model_files(data, root, scheme.model, base)

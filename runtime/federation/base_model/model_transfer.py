@@ -23,7 +23,7 @@ from typing import Any
 import numpy as np
 
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.dsl.vocabulary.hub.imported import (
+from diamond.dsl.vocabulary.external_models.imported import (
     DOWNLOAD_FOLDER,
     GRAPH_FILE,
     MAX_FILE_BYTES,
@@ -31,8 +31,14 @@ from diamond.dsl.vocabulary.hub.imported import (
 )
 from diamond.runtime.actors.messages import is_count
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.paths import is_hidden
+from diamond.runtime.base.storage import files
+from diamond.runtime.core.data.dataset import LogFn
+from diamond.runtime.core.data.paths import is_hidden
+from diamond.runtime.extensions.external_models.imported.folder import (
+    Listing,
+    digest_model,
+    list_model_files,
+)
 from diamond.runtime.failures import SetupError, format_reason
 from diamond.runtime.federation.messages.expectations import Expected
 from diamond.runtime.federation.messages.protocol import (
@@ -41,8 +47,6 @@ from diamond.runtime.federation.messages.protocol import (
     refuse,
     require,
 )
-from diamond.runtime.hub.imported.folder import Listing, digest_model, list_model_files
-from diamond.runtime.storage import files
 
 PIECE_BYTES = 4 * 2**20
 # A site asks for the files in the `start` of `lora` as if they were in this folder.

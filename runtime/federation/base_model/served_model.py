@@ -3,10 +3,10 @@
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from diamond.dsl.vocabulary.hub.imported import DOWNLOAD_FOLDER
+from diamond.dsl.vocabulary.external_models.imported import DOWNLOAD_FOLDER
+from diamond.runtime.extensions.external_models.imported.folder import Listing
 from diamond.runtime.federation.base_model.digests import FILES, BaseDigests
 from diamond.runtime.federation.base_model.model_transfer import ADAPTERS_FOLDER
-from diamond.runtime.hub.imported.folder import Listing
 
 
 @dataclass(frozen=True, kw_only=True)

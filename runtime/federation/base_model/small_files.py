@@ -11,21 +11,30 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.hub.hugging_face import CONFIG, INDEX_FILE, SINGLE_FILE
-from diamond.dsl.vocabulary.hub.imported import get_folder
-from diamond.dsl.vocabulary.hub.names import parse_hub_model
-from diamond.runtime.data.paths import digest_file
+from diamond.dsl.vocabulary.external_models.hugging_face import (
+    CONFIG,
+    INDEX_FILE,
+    SINGLE_FILE,
+)
+from diamond.dsl.vocabulary.external_models.imported import get_folder
+from diamond.dsl.vocabulary.external_models.names import parse_hub_model
+from diamond.runtime.core.data.paths import digest_file
+from diamond.runtime.extensions.external_models import file_names
+from diamond.runtime.extensions.external_models.hub.listing import (
+    LISTING_FILE,
+    MAX_SMALL_BYTES,
+)
+from diamond.runtime.extensions.external_models.imported.download import is_stray_link
+from diamond.runtime.extensions.external_models.imported.folder import Listing
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+    list_files,
+)
 from diamond.runtime.failures import as_data_error
 from diamond.runtime.federation.base_model.model_transfer import (
     may_create,
     parse_entries,
 )
 from diamond.runtime.federation.messages.protocol import require
-from diamond.runtime.hub import file_names
-from diamond.runtime.hub.imported.download import is_stray_link
-from diamond.runtime.hub.imported.folder import Listing
-from diamond.runtime.hub.pretrained.pretrained_files import list_files
-from diamond.runtime.hub.remote.listing import LISTING_FILE, MAX_SMALL_BYTES
 
 MAX_FILES = 64
 MAX_TOTAL_BYTES = 2**28

@@ -9,16 +9,16 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from diamond.dsl.vocabulary.evaluation import Best
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.evaluation.evaluations import find_best_step
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.expectations import MAX_SAVED_STEPS
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.state.results import get_model_step
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system.notes import NoteFn, as_warning
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.evaluation.evaluations import find_best_step
 
 
 class BestStepWatch:

@@ -10,12 +10,12 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.queries.roles import has_private_files
-from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.data.sites.doubts import word_doubts
-from diamond.runtime.data.sites.summaries import combine_doubts, combine_flows
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.data.sites.doubts import word_doubts
+from diamond.runtime.core.data.sites.summaries import combine_doubts, combine_flows
+from diamond.runtime.extensions.tables.sites import comparison
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tables.sites import comparison
 
 
 class DoubtLog:

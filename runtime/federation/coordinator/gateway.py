@@ -19,6 +19,10 @@ from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.messages import Layouts, Message, to_typed
 from diamond.runtime.actors.rounds.protocol import Contribute, StageMessage, Train
 from diamond.runtime.actors.transports.interface import LossReason
+from diamond.runtime.base.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.base.storage.sites import label_sites
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.tasks.user_code.digests import Likeness
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation import decoding
 from diamond.runtime.federation.base_model.digests import WEIGHTS
@@ -45,7 +49,7 @@ from diamond.runtime.federation.messages.expectations import (
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.network.hub import CLOSED, Hub
+from diamond.runtime.federation.network.server import CLOSED, Hub
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.replicas.masks import totals
 from diamond.runtime.federation.spec.check import find_served_pipeline
@@ -57,10 +61,6 @@ from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import find_blocks
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.federation.state.saved_work import SavedWork
-from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
-from diamond.runtime.storage.sites import label_sites
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tasks.user_code.digests import Likeness
 
 
 def check_numbers(message: Message) -> None:

@@ -15,6 +15,10 @@ from typing import Any, NamedTuple
 
 from diamond.runtime.actors.event_loop import POLL_SECONDS
 from diamond.runtime.actors.messages import Array, Layouts, Message, is_count
+from diamond.runtime.base.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.base.storage.run_layout import MAX_INPUTS_BYTES
+from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.copies.protocol import TransferMessage
 from diamond.runtime.federation.messages import protocol
@@ -24,10 +28,6 @@ from diamond.runtime.federation.spec.inputs import complete_inputs
 from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.results import get_model_step, make_finish
-from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
-from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES
-from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.system.notes import as_warning
 
 # The coordinator exits once the sites that it waits for have been away for this long.
 AWAY_SECONDS = 600.0

@@ -2,14 +2,14 @@
 
 from pathlib import Path
 
-from diamond.runtime.console.progress import Progress
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network.addresses import (
     parse_address,
     resolve_listen_address,
 )
 from diamond.runtime.federation.network.authority import Authority, NotServedError
-from diamond.runtime.system.notes import as_warning
 
 
 def recall_port(listen: str, run_dir: Path, progress: Progress) -> str:

@@ -22,10 +22,16 @@ from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
 from diamond.runtime.actors.coordination import STARTUP_GRACE_SECONDS
 from diamond.runtime.assembly.sources import find_scan_format
-from diamond.runtime.data.sites.doubts import DOUBTS
-from diamond.runtime.data.sites.encodings import has_scans
-from diamond.runtime.data.sites.flow import FLOW
-from diamond.runtime.data.sites.summaries import combine
+from diamond.runtime.base.storage.sites import label_sites
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data.sites.doubts import DOUBTS
+from diamond.runtime.core.data.sites.encodings import has_scans
+from diamond.runtime.core.data.sites.flow import FLOW
+from diamond.runtime.core.data.sites.summaries import combine
+from diamond.runtime.extensions.tables.sites.comparison import (
+    WAY_OUT,
+    format_differences,
+)
 from diamond.runtime.federation.coordinator.doubts import DoubtLog
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.expectations import (
@@ -39,9 +45,6 @@ from diamond.runtime.federation.replicas.masks import totals
 from diamond.runtime.federation.spec import summaries
 from diamond.runtime.federation.state import changes
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.storage.sites import label_sites
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tables.sites.comparison import WAY_OUT, format_differences
 
 
 class Questions:

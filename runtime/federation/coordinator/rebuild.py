@@ -26,6 +26,14 @@ from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
 from diamond.runtime.actors.event_loop import POLL_SECONDS
 from diamond.runtime.actors.messages import Layouts, to_typed
+from diamond.runtime.base.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.sites import LIST_FILE, label_sites, write_presence
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.base.system.notes import NoteFn
+from diamond.runtime.base.system.stop_signals import record_stop_signals
+from diamond.runtime.core.training.metrics import CONVERGED, MetricsLog
+from diamond.runtime.extensions.external_models.pretrained.pins import write_pin
 from diamond.runtime.failures import RunInterruptedError, SetupError
 from diamond.runtime.federation import decoding
 from diamond.runtime.federation.copies.fetched import FetchedCopy, read_fetched_copy
@@ -43,7 +51,7 @@ from diamond.runtime.federation.messages.site_connection import EXPECT_HELLO
 from diamond.runtime.federation.network.addresses import Address, parse_address
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.certificates import KEYS_FOLDER
-from diamond.runtime.federation.network.hub import Event, Hub
+from diamond.runtime.federation.network.server import Event, Hub
 from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import (
     DamagedFileError,
@@ -57,14 +65,6 @@ from diamond.runtime.federation.state.record_backup import (
     parse_backup,
 )
 from diamond.runtime.federation.state.saved_work import index_holders
-from diamond.runtime.hub.pretrained.pins import write_pin
-from diamond.runtime.processes.peers import SEE_ITS_OUTPUT
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import LIST_FILE, label_sites, write_presence
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.system.notes import NoteFn
-from diamond.runtime.system.stop_signals import record_stop_signals
-from diamond.runtime.training.metrics import CONVERGED, MetricsLog
 
 
 class IncompleteError(Exception):

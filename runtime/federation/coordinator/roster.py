@@ -12,14 +12,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from diamond.runtime.base.storage.sites import write_presence
+from diamond.runtime.base.system.background import repeat_in_background
 from diamond.runtime.federation.coordinator.stages.group_watch import GroupWatch
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.protocol import Fail, Hello, SiteReady
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.hub import Hub
-from diamond.runtime.storage.sites import write_presence
-from diamond.runtime.system.background import repeat_in_background
+from diamond.runtime.federation.network.server import Hub
 
 POLL_SECONDS = 0.5  # This is the time between two looks for lost connections.
 _AFTER_CONSENT = (protocol.SCAN, protocol.ROSTER, protocol.SUMMARY, SiteReady.kind)

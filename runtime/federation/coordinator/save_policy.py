@@ -17,12 +17,12 @@ import math
 
 from diamond.runtime.actors.decisions import Due
 from diamond.runtime.actors.rounds.protocol import Instruct, Instruction, Train
-from diamond.runtime.assembly.shares import SAVE_SECONDS, TRAINING_PER_SAVE
+from diamond.runtime.assembly.estimates.shares import SAVE_SECONDS, TRAINING_PER_SAVE
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.extensions.privacy.spare_steps import choose_served_checkpoint
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.privacy.spare_steps import choose_served_checkpoint
-from diamond.runtime.training.controller import RunController
 
 
 def find_first_save(given: Instruction, previous: Instruction) -> int | None:

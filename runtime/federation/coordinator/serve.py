@@ -25,9 +25,27 @@ from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.event_loop import POLL_SECONDS, run_event_loop
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.actors.result import collect_result
-from diamond.runtime.checkpoints.manifest import FORMAT_VERSION
-from diamond.runtime.console.progress import Progress
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.storage.masks import mark_masked
+from diamond.runtime.base.storage.run_layout import RunDirectory, split_checkpoint
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.base.system.stop_signals import (
+    raise_on_stop_signals,
+    record_stop_signals,
+)
+from diamond.runtime.core.checkpoints.manifest import FORMAT_VERSION
+from diamond.runtime.core.training.metrics import NOT_CONVERGED, MetricsCallback
+from diamond.runtime.core.training.result import TrainingResult
+from diamond.runtime.core.training.saving.places import warn_of_new_split
+from diamond.runtime.core.training.saving.run_directory import open_run
+from diamond.runtime.core.training.saving.run_store import WAY_OUT
+from diamond.runtime.core.training.saving.start import Start
 from diamond.runtime.devices import return_large_blocks
+from diamond.runtime.extensions.external_models.imported.open import open_imported
+from diamond.runtime.extensions.external_models.pretrained.peft_folder import (
+    list_peft_files,
+    read_peft_folder,
+)
 from diamond.runtime.failures import Failure, RunInterruptedError, SetupError
 from diamond.runtime.federation.base_model import model_transfer
 from diamond.runtime.federation.base_model.digests import (
@@ -59,7 +77,7 @@ from diamond.runtime.federation.network.addresses import (
     parse_address,
 )
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.server import Hub
 from diamond.runtime.federation.spec.inputs import read_tokenizer
 from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.stages.new_data import report_new_data
@@ -79,21 +97,6 @@ from diamond.runtime.federation.state.results import (
     explain_missing_model,
 )
 from diamond.runtime.federation.state.saved_work import BehindError, SavedWork
-from diamond.runtime.hub.imported.open import open_imported
-from diamond.runtime.hub.pretrained.peft_folder import list_peft_files, read_peft_folder
-from diamond.runtime.storage.masks import mark_masked
-from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.system.stop_signals import (
-    raise_on_stop_signals,
-    record_stop_signals,
-)
-from diamond.runtime.training.metrics import NOT_CONVERGED, MetricsCallback
-from diamond.runtime.training.result import TrainingResult
-from diamond.runtime.training.saving.places import warn_of_new_split
-from diamond.runtime.training.saving.run_directory import open_run
-from diamond.runtime.training.saving.run_store import WAY_OUT
-from diamond.runtime.training.saving.start import Start
 
 _STOPPED_IN_PLANNING = "stopped while planning; the same command goes on"
 

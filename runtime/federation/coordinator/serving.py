@@ -21,8 +21,12 @@ from diamond.runtime.actors.check import find_group_problem, find_invalid_size
 from diamond.runtime.actors.rounds.protocol import make_round_config
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.assembly.preflight import preflight
-from diamond.runtime.data.dataset import LogFn, no_log
-from diamond.runtime.data.old_formats import find_rules
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.data.old_formats import find_rules
+from diamond.runtime.core.training.saving.fit import check_former_state
+from diamond.runtime.core.training.saving.run_store import WAY_OUT
+from diamond.runtime.core.training.saving.start import Start
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.coordinator.questions import Questions
@@ -48,10 +52,6 @@ from diamond.runtime.federation.state.cuts import find_blocks
 from diamond.runtime.federation.state.growth import add_sites, record_batch
 from diamond.runtime.federation.state.record import Record, read_record
 from diamond.runtime.federation.state.row_length import resize_rows
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.saving.fit import check_former_state
-from diamond.runtime.training.saving.run_store import WAY_OUT
-from diamond.runtime.training.saving.start import Start
 
 
 def choose_serving(scheme: Scheme, num_hosts: int | None = None) -> "Serving[Any]":

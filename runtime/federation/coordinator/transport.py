@@ -33,6 +33,10 @@ from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.rounds.teams import Teams
 from diamond.runtime.actors.transports.interface import Delivery, LossReason
+from diamond.runtime.base.processes.frozen_check import MAX_DAMAGES
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.skipped_batches import MAX_ROLLBACKS
 from diamond.runtime.federation.coordinator.best_step import BestStepWatch
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.coordinator.save_policy import SavePolicy
@@ -49,10 +53,6 @@ from diamond.runtime.federation.messages.site_connection import (
 from diamond.runtime.federation.spec.run_spec import SpecT
 from diamond.runtime.federation.state.record_backup import BackupSource
 from diamond.runtime.federation.state.saved_work import index_holders
-from diamond.runtime.processes.frozen_check import MAX_DAMAGES
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.skipped_batches import MAX_ROLLBACKS
 
 
 @dataclass(frozen=True, kw_only=True)

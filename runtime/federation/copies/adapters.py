@@ -18,7 +18,20 @@ from typing import Any
 import numpy as np
 
 from diamond.runtime.actors.messages import DTYPES, Array, Message
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
+from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.weights.lazy import Deferred
+from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.extensions.external_models.pretrained.pins import (
+    read_pin,
+    write_pin,
+)
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+    IMPORTED_KEY,
+    ORIGIN_KEY,
+)
 from diamond.runtime.failures import Failure, RunError, wrap_os_errors
 from diamond.runtime.federation.copies.model_writer import ModelWriter
 from diamond.runtime.federation.copies.store import MODEL_HISTORY
@@ -30,13 +43,6 @@ from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.adapters import list_adapters
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.results import get_model_step
-from diamond.runtime.hub.pretrained.pins import read_pin, write_pin
-from diamond.runtime.hub.pretrained.pretrained_files import IMPORTED_KEY, ORIGIN_KEY
-from diamond.runtime.storage import files
-from diamond.runtime.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
-from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.weights.lazy import Deferred
-from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 
 # These inputs are paths on one machine, which no other one should learn or follow.
 _LOCAL_KEYS = ORIGIN_KEY, IMPORTED_KEY

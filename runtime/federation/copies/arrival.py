@@ -16,8 +16,13 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import reset_private_state
-from diamond.runtime.checkpoints import leaves
-from diamond.runtime.checkpoints.reshard import get_state_prefix
+from diamond.runtime.base.storage import files
+from diamond.runtime.core.checkpoints import leaves
+from diamond.runtime.core.checkpoints.reshard import get_state_prefix
+from diamond.runtime.core.training.saving.restore import (
+    RESETTABLE_PREFIXES,
+    ProgramPlace,
+)
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies.protocol import OfferCheckpoint
 from diamond.runtime.federation.network.spool import Spool
@@ -26,8 +31,6 @@ from diamond.runtime.federation.stages.saved_arrays import (
 )
 from diamond.runtime.federation.stages.spec import NamedLayouts
 from diamond.runtime.federation.state.cuts import Cut
-from diamond.runtime.storage import files
-from diamond.runtime.training.saving.restore import RESETTABLE_PREFIXES, ProgramPlace
 
 _PREFIX = "stage-"
 

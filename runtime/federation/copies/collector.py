@@ -15,8 +15,11 @@ from functools import partial
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.runtime.actors.event_loop import POLL_SECONDS
 from diamond.runtime.actors.messages import Message
-from diamond.runtime.console.gauge import Gauge
-from diamond.runtime.console.progress import format_duration
+from diamond.runtime.base.console.gauge import Gauge
+from diamond.runtime.base.console.progress import format_duration
+from diamond.runtime.base.storage.run_layout import MAX_TO_KEEP
+from diamond.runtime.base.system.background import run_in_background
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.failures import (
     Failure,
     RunError,
@@ -35,9 +38,6 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.spool import SPARE_BYTES
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
-from diamond.runtime.storage.run_layout import MAX_TO_KEEP
-from diamond.runtime.system.background import run_in_background
-from diamond.runtime.system.notes import as_warning
 
 NOTE_SECONDS = 600.0  # This is the least time between two notes on the work at risk.
 # A download is given up once `supply` has not been called for it for this long.

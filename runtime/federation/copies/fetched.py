@@ -7,12 +7,14 @@ but also the record. `--rebuild` can go on from what is left.
 import contextlib
 from dataclasses import dataclass
 
-from diamond.runtime.checkpoints import (
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.core.checkpoints import (
     CheckpointReader,
     CorruptCheckpointError,
     manifest,
 )
-from diamond.runtime.checkpoints.identity import Meta
+from diamond.runtime.core.checkpoints.identity import Meta
 from diamond.runtime.federation.copies.store import CUT
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.state.record_backup import (
@@ -22,8 +24,6 @@ from diamond.runtime.federation.state.record_backup import (
     read_backup,
 )
 from diamond.runtime.federation.state.site_store import HISTORY
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 
 @dataclass(frozen=True)

@@ -9,12 +9,12 @@ from typing import Protocol
 
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.transports.interface import Link, LossReason
+from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.federation.base_model.served_model import ServedModel
 from diamond.runtime.federation.messages.site_connection import SiteConnection
-from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.server import Hub
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.system.notes import NoteFn
 
 
 class Gateway(Protocol):

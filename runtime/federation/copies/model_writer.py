@@ -1,8 +1,9 @@
 """Saves a served pipeline at the coordinator, which never holds a whole stage.
 
 The sites supply what is trained. Frozen parameters cross no link. Those in the shards
-of the pretrained *base* are left out of a checkpoint (`hub/pretrained/omitted.py`). The
-coordinator makes any others as the sites did, and stores them once for all steps.
+of the pretrained *base* are left out of a checkpoint
+(`external_models/pretrained/omitted.py`). The coordinator makes any others as the sites
+did, and stores them once for all steps.
 """
 
 import json
@@ -18,14 +19,17 @@ import numpy as np
 
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.actors.messages import DTYPES
-from diamond.runtime.checkpoints.frozen import to_stored_name
-from diamond.runtime.checkpoints.parts import StreamedStore
+from diamond.runtime.base.storage.run_layout import PIN_FILE, RunDirectory
+from diamond.runtime.core.checkpoints.frozen import to_stored_name
+from diamond.runtime.core.checkpoints.parts import StreamedStore
+from diamond.runtime.extensions.external_models.pretrained.omitted import (
+    OMITTED,
+    Omitted,
+)
+from diamond.runtime.extensions.external_models.pretrained.pins import read_pin
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.spec import NamedLayouts, PipelineSpec
-from diamond.runtime.hub.pretrained.omitted import OMITTED, Omitted
-from diamond.runtime.hub.pretrained.pins import read_pin
-from diamond.runtime.storage.run_layout import PIN_FILE, RunDirectory
 
 PART_BYTES = 64 * 2**20  # About this much of the frozen parameters is made at once.
 

@@ -16,8 +16,9 @@ from pathlib import Path
 import numpy as np
 
 from diamond.runtime.actors.messages import DTYPES, Array, Message
-from diamond.runtime.checkpoints import manifest
-from diamond.runtime.checkpoints.regions import RegionReader
+from diamond.runtime.base.storage import files
+from diamond.runtime.core.checkpoints import manifest
+from diamond.runtime.core.checkpoints.regions import RegionReader
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.saved_arrays import (
@@ -26,7 +27,6 @@ from diamond.runtime.federation.stages.saved_arrays import (
     count_packed_bytes,
 )
 from diamond.runtime.federation.stages.spec import NamedLayouts
-from diamond.runtime.storage import files
 
 INPUTS = "inputs"  # This names the JSON that may end a packed checkpoint.
 

@@ -9,12 +9,12 @@ import json
 import shutil
 from pathlib import Path
 
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.untrusted_json import parse_json
 from diamond.runtime.federation.copies.packing import PackedFile
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.network.certificates import KEYS_FOLDER
 from diamond.runtime.federation.state.cuts import Cut
-from diamond.runtime.storage import files
-from diamond.runtime.storage.untrusted_json import parse_json
 
 _ABOUT = "about.json"
 

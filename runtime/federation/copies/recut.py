@@ -4,7 +4,9 @@ The sites' checkpoints do not fit their new stages, so all start from the copy.
 """
 
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.runtime.data.dataset import no_log
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.core.data.dataset import no_log
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.copies.store import CopyStore
 from diamond.runtime.federation.stages.spec import PipelineSpec
@@ -12,8 +14,6 @@ from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.cuts import is_recut
 from diamond.runtime.federation.state.growth import plan_served_start
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 _WAY_OUT = (
     "serve with the former mesh and `blocks` and with steps left to train, and stop "

@@ -19,7 +19,7 @@ import math
 from collections import deque
 from typing import NamedTuple
 
-from diamond.runtime.assembly.shares import COPY_DELAY_SECONDS, COPY_SHARE
+from diamond.runtime.assembly.estimates.shares import COPY_DELAY_SECONDS, COPY_SHARE
 from diamond.runtime.federation.copies.protocol import MAX_PIECE_BYTES, PIECES_IN_FLIGHT
 
 MIN_PIECE_BYTES = 2**12

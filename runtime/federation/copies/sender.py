@@ -18,8 +18,9 @@ from functools import partial
 import numpy as np
 
 from diamond.runtime.actors.messages import Array
-from diamond.runtime.checkpoints import CheckpointReader, manifest
-from diamond.runtime.checkpoints.copies import share_folder
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.core.checkpoints import CheckpointReader, manifest
+from diamond.runtime.core.checkpoints.copies import share_folder
 from diamond.runtime.failures import Failure, SetupError, format_reason
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies import protocol as wire
@@ -38,7 +39,6 @@ from diamond.runtime.federation.state.site_store import (
     HISTORY,
     read_checkpoint_ids,
 )
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 # The audit log gets one line for this much of a transfer, before any of it
 # leaves.

@@ -14,7 +14,8 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.messages import FieldError, Message, to_typed
 from diamond.runtime.actors.rounds.protocol import Train
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.console.gauge import Gauge
+from diamond.runtime.base.console.gauge import Gauge
+from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies import protocol as wire
@@ -37,7 +38,6 @@ from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
 from diamond.runtime.federation.state.results import get_model_step
 from diamond.runtime.federation.state.site_store import SiteStore
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 
 class CopyLink:

@@ -13,10 +13,16 @@ from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.messages import Array
-from diamond.runtime.checkpoints import CorruptCheckpointError, manifest
-from diamond.runtime.checkpoints.copies import copy_checkpoint
-from diamond.runtime.checkpoints.reshard import get_state_prefix
-from diamond.runtime.checkpoints.store import CheckpointStore
+from diamond.runtime.base.storage.run_layout import (
+    COPIED_REPLICA,
+    DISCLOSURES,
+    MAX_TO_KEEP,
+)
+from diamond.runtime.core.checkpoints import CorruptCheckpointError, manifest
+from diamond.runtime.core.checkpoints.copies import copy_checkpoint
+from diamond.runtime.core.checkpoints.reshard import get_state_prefix
+from diamond.runtime.core.checkpoints.store import CheckpointStore
+from diamond.runtime.core.training.saving.restore import EXCHANGE_PREFIXES, format_stage
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies.model_writer import ModelWriter
@@ -32,8 +38,6 @@ from diamond.runtime.federation.stages.saved_arrays import (
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
 from diamond.runtime.federation.state.site_store import HISTORY, read_checkpoint_ids
-from diamond.runtime.storage.run_layout import COPIED_REPLICA, DISCLOSURES, MAX_TO_KEEP
-from diamond.runtime.training.saving.restore import EXCHANGE_PREFIXES, format_stage
 
 CUT = "copied_cut"  # In a copy's metadata, this says under which cut it was trained.
 MODEL_HISTORY = "model_history"  # This says of which checkpoint a final model is.

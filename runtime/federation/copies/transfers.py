@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from diamond.runtime.actors.messages import Array, Layouts
+from diamond.runtime.base.storage.run_layout import MAX_INPUTS_BYTES
+from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies import protocol as wire
 from diamond.runtime.federation.copies.interfaces import Gateway
@@ -19,8 +21,6 @@ from diamond.runtime.federation.stages.saved_arrays import (
     SavedArrays,
 )
 from diamond.runtime.federation.stages.spec import NamedLayouts
-from diamond.runtime.storage.run_layout import MAX_INPUTS_BYTES
-from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 # The pieces in flight to a site allow 160 Mbit/s at a round trip of 100 ms. Larger ones
 # would hold up a stop on a thin link.

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.runtime.actors.stages import evaluation, step
-from diamond.runtime.data.compact import pack_batch
+from diamond.runtime.base.storage.sites import FIRST_STEP
+from diamond.runtime.core.data.compact import pack_batch
 from diamond.runtime.federation.generation.stages import generates_text
 from diamond.runtime.federation.spec.inputs import name_inputs
 from diamond.runtime.federation.spec.own_code import list_code_disclosures
@@ -26,7 +27,6 @@ from diamond.runtime.federation.stages.saved_arrays import (
     count_packed_bytes,
 )
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.storage.sites import FIRST_STEP
 
 _TOPICS = {
     BATCH: "the tokens of the batch, or whatever else its examples consist of",

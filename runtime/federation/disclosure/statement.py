@@ -12,11 +12,28 @@ from diamond.compiler.step.task import SKIPPED, SQUARED_NORM
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.hub.imported import LAYOUT_FILE
+from diamond.dsl.vocabulary.external_models.imported import LAYOUT_FILE
 from diamond.dsl.vocabulary.queries.regime import may_log_norm
 from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, is_masked
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.python.user_datasets import count_held_out
+from diamond.runtime.extensions.external_models.imported.folder import (
+    Listing,
+    digest_model,
+)
+from diamond.runtime.extensions.policy import describe_statistics
+from diamond.runtime.extensions.policy.disclosure import (
+    describe_exchanges,
+    describe_masks,
+)
+from diamond.runtime.extensions.privacy.budget import warn_of_delta
+from diamond.runtime.extensions.privacy.method import find_sampling
+from diamond.runtime.extensions.privacy.promise import (
+    TITLE,
+    format_promise,
+    make_promise,
+    withholds_metrics,
+)
 from diamond.runtime.federation.disclosure.stages import (
     IN_GENERAL,
     OPTIONAL,
@@ -30,17 +47,6 @@ from diamond.runtime.federation.spec.inputs import encode_inputs, name_inputs
 from diamond.runtime.federation.spec.own_code import list_code_disclosures
 from diamond.runtime.federation.spec.run_spec import SpecT, count_bytes
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.hub.imported.folder import Listing, digest_model
-from diamond.runtime.policy import describe_statistics
-from diamond.runtime.policy.disclosure import describe_exchanges, describe_masks
-from diamond.runtime.privacy.budget import warn_of_delta
-from diamond.runtime.privacy.method import find_sampling
-from diamond.runtime.privacy.promise import (
-    TITLE,
-    format_promise,
-    make_promise,
-    withholds_metrics,
-)
 
 MIN_LISTED_BYTES = 2**14
 

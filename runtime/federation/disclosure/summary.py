@@ -8,15 +8,16 @@ import math
 import textwrap
 from collections.abc import Collection
 
-from diamond.compiler.islands.stages.estimates import StageEstimator
-from diamond.compiler.islands.stages.timing import estimate_pipeline_time
+from diamond.compiler.actors.stages.estimates import StageEstimator
+from diamond.compiler.actors.stages.timing import estimate_pipeline_time
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_seconds
 from diamond.dsl.emit import emit_scheme
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model, name_base
-from diamond.runtime.assembly.stages import StageReport
-from diamond.runtime.assembly.whole_run import WholeRun, measure_data
+from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.assembly.estimates.stages import StageReport
+from diamond.runtime.assembly.estimates.whole_run import WholeRun, measure_data
 from diamond.runtime.federation.disclosure.stages import (
     ANSWERS,
     COPIES,
@@ -29,7 +30,6 @@ from diamond.runtime.federation.disclosure.stages import (
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.adapters import list_adapters, shares_adapters
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.planning.calibration import find_machine
 
 NO_DATA = "no data of this machine"
 WIDTH = 79

@@ -12,15 +12,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from diamond.runtime.base.system.background import run_in_background
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.extensions.external_models.file_names import ALLOWED_FILES
 from diamond.runtime.failures import format_reason
 from diamond.runtime.federation.generation.relay import Asker, TextRelay
 from diamond.runtime.federation.spec.inputs import complete_inputs
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.hub.file_names import ALLOWED_FILES
 from diamond.runtime.inference import served
 from diamond.runtime.inference.decoders import Sampling
-from diamond.runtime.system.background import run_in_background
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 
 class Listener:

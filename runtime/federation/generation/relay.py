@@ -21,17 +21,17 @@ from typing import Any, NamedTuple
 from diamond.dsl.diagnostics.wording import format_seconds
 from diamond.runtime.actors.messages import Layouts, Message, is_count
 from diamond.runtime.actors.rounds.protocol import Rollback, Train
+from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.federation.generation import protocol as wire
 from diamond.runtime.federation.generation.stages import open_stage_decoder
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.site_connection import SiteConnection
-from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.server import Hub
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.federation.state.results import get_model_step
 from diamond.runtime.inference.decoders import count_cached, list_chunks
 from diamond.runtime.inference.served import HOW_TO_STAY, Request
-from diamond.runtime.system.notes import NoteFn
 
 # A team waits this long for a chat's next turn, which would otherwise wait for a step.
 IDLE_SECONDS = 60.0

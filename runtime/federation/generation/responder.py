@@ -14,6 +14,7 @@ from diamond.compiler.step.state import State
 from diamond.compiler.step.task import Params
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.failures import format_reason, is_out_of_memory
 from diamond.runtime.federation.generation.protocol import (
     Decode,
@@ -27,7 +28,6 @@ from diamond.runtime.federation.messages.protocol import Bye, refuse, require
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.inference.decoders import Sampling, disable_adapters
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 
 class Responder:

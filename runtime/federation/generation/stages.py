@@ -13,22 +13,22 @@ import jax
 import numpy as np
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from diamond.compiler.compat import use_fp32_products
-from diamond.compiler.islands.stages.cut import StageFunction, StagePart
-from diamond.compiler.islands.stages.slices import SlicedFunction
+from diamond.compiler.actors.stages.cut import StageFunction, StagePart
+from diamond.compiler.actors.stages.slices import SlicedFunction
+from diamond.compiler.backend.compat import use_fp32_products
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.program.measure import trace_model
 from diamond.compiler.step.task import Batch, Params
 from diamond.dsl.vocabulary.data import Chats, Text
-from diamond.dsl.vocabulary.hub.hugging_face import count_positions
-from diamond.dsl.vocabulary.hub.imported import Imported
+from diamond.dsl.vocabulary.external_models.hugging_face import count_positions
+from diamond.dsl.vocabulary.external_models.imported import Imported
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.actors.messages import Array, Layouts
 from diamond.runtime.actors.stages.job import StageJob
+from diamond.runtime.core.training.session import Session
 from diamond.runtime.federation.generation.protocol import Decode
 from diamond.runtime.inference import decoders
 from diamond.runtime.inference.trained_run import TrainedRun, build_model
-from diamond.runtime.training.session import Session
 
 # A text may have this many tokens even if the rows of training are shorter. Without any
 # limit, a long chat could take the memory that a site needs to train.

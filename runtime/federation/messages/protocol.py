@@ -68,6 +68,10 @@ from diamond.runtime.actors.rounds.protocol import (
     ShareState,
     StageMessage,
 )
+from diamond.runtime.base.system.plugin_errors import is_module_name, list_package_files
+from diamond.runtime.extensions.external_models.pretrained.digests import (
+    UnequalBaseError,
+)
 from diamond.runtime.failures import (
     DataError,
     DeviceError,
@@ -81,8 +85,6 @@ from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.network.peer_info import PeerInfo
 from diamond.runtime.federation.network.release import RELEASE
-from diamond.runtime.hub.pretrained.digests import UnequalBaseError
-from diamond.runtime.system.plugin_errors import is_module_name, list_package_files
 
 # The kinds of `Question`. They are also the keys under which answers are stored.
 SCAN = "scan"

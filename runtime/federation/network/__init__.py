@@ -1,8 +1,8 @@
 """Connects sites to their coordinator by gRPC streams under mutual TLS.
 
 The coordinator opens a port, and sites dial out to it. This folder carries messages
-without knowing what they mean. Start reading at `hub.py`, the coordinator's end, and at
-`site.py`, a site's end. `peers.py` uses both between the stages of a pipeline. A
+without knowing what they mean. Start reading at `server.py`, the coordinator's end, and
+at `site.py`, a site's end. `peers.py` uses both between the stages of a pipeline. A
 connection comes about in these steps:
 
 1. `authority.py` creates the run's keys, and issues an invitation (`invitation.py`).

@@ -24,6 +24,16 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Self
 
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.sites import (
+    LIST_FILE,
+    MAX_LIST_BYTES,
+    VERSION,
+    check_version,
+    label_sites,
+)
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.network.addresses import name_this_host, parse_address
@@ -39,16 +49,6 @@ from diamond.runtime.federation.network.invitation import (
     Invitation,
     format_invitation,
 )
-from diamond.runtime.storage import files
-from diamond.runtime.storage.sites import (
-    LIST_FILE,
-    MAX_LIST_BYTES,
-    VERSION,
-    check_version,
-    label_sites,
-)
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.storage.untrusted_json import check_type, parse_json
 
 KEY_FILE = "authority.key"
 MAX_NAME_LENGTH = 40

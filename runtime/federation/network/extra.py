@@ -2,8 +2,8 @@
 
 from importlib.util import find_spec
 
+from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.failures import SetupError
-from diamond.runtime.system.extras import format_extra_command
 
 _PACKAGES = {"grpc": "grpcio", "cryptography": "cryptography"}  # by their modules
 

@@ -21,8 +21,8 @@ from diamond.runtime.actors.messages import Layouts, Message
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network import addresses
 from diamond.runtime.federation.network.errors import ClosedError, RefusedError
-from diamond.runtime.federation.network.hub import Hub
 from diamond.runtime.federation.network.peer_info import PeerInfo
+from diamond.runtime.federation.network.server import Hub
 from diamond.runtime.federation.network.site import Connection, FromPeer, Identity
 from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.network.uplink import Uplink

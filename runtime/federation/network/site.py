@@ -16,6 +16,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from diamond.runtime.actors.messages import Layouts, Message
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.system.background import run_in_background
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates, rpc
 from diamond.runtime.federation.network.addresses import find_proxy, parse_address
@@ -33,8 +35,6 @@ from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.network.transfers import Transfers
 from diamond.runtime.federation.network.uplink import Uplink
-from diamond.runtime.storage import files
-from diamond.runtime.system.background import run_in_background
 
 ENROLMENT_SECONDS = 20.0
 MAX_PEM_BYTES = 2**14

@@ -15,13 +15,13 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
 
+from diamond.runtime.base.storage import files
 from diamond.runtime.failures import format_reason
 from diamond.runtime.federation.network.certificates import (
     KEYS_FOLDER,
     make_keys_folder,
 )
 from diamond.runtime.federation.network.errors import TransferError
-from diamond.runtime.storage import files
 
 # A message goes to the disk only if this much stays free, for the logs and the record.
 SPARE_BYTES = 64 * 2**20

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from diamond.runtime.actors.messages import MalformedError, Message
+from diamond.runtime.base.storage.packet_loss import PacketLoss
 from diamond.runtime.federation.network import limits, traffic
 from diamond.runtime.federation.network.errors import ClosedError, TransferError
 from diamond.runtime.federation.network.frames import (
@@ -38,7 +39,6 @@ from diamond.runtime.federation.network.hold import Hold
 from diamond.runtime.federation.network.silence import BEATS_PER_TIMEOUT, Silence
 from diamond.runtime.federation.network.transfers import CheckFn, Transfers
 from diamond.runtime.federation.network.uplink import Uplink
-from diamond.runtime.storage.packet_loss import PacketLoss
 
 MIN_BEAT_SECONDS = 0.05
 # Each stream measures silence by counting the ticks of a timer thread. The ticks are

@@ -28,7 +28,7 @@ import numpy as np
 
 from diamond.runtime.actors import messages
 from diamond.runtime.actors.messages import Array, Layouts, Message, RawMessage
-from diamond.runtime.console.gauge import Gauge
+from diamond.runtime.base.console.gauge import Gauge
 from diamond.runtime.federation.network.errors import TransferError
 from diamond.runtime.federation.network.frames import (
     FIRST_WINDOW_BYTES,

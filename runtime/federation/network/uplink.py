@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from statistics import fmean
 
+from diamond.runtime.base.storage.packet_loss import PacketLoss, write_packet_loss
+from diamond.runtime.base.system.background import repeat_in_background
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.federation.network.frames import MAX_FRAME_BYTES
 from diamond.runtime.federation.network.sockets import PacketCounts, Socket, SocketGroup
-from diamond.runtime.storage.packet_loss import PacketLoss, write_packet_loss
-from diamond.runtime.system.background import repeat_in_background
-from diamond.runtime.system.notes import as_warning
 
 # A frame may reach the router all at once, so under a limit it has only this much data.
 FRAME_SECONDS = 0.01

@@ -15,9 +15,9 @@ from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Quorum
 from diamond.dsl.vocabulary.plugins import PluginSums
 from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.runtime.core.training.session import Session
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.spec.run_spec import sketch_arrays
-from diamond.runtime.training.session import Session
 
 # Replicas may differ by this share of their norm, since unlike processors round the
 # same update differently.

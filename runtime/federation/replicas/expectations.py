@@ -2,10 +2,11 @@
 
 from typing import Any
 
-from diamond.compiler.islands.collectives import Contribution
+from diamond.compiler.actors.collectives import Contribution
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.runtime.actors.protocol import End, Saved
 from diamond.runtime.actors.rounds.protocol import Instruction, ShareState
+from diamond.runtime.core.training.metrics import CONVERGED
 from diamond.runtime.federation.messages.expectations import (
     Expected,
     accept_any,
@@ -17,7 +18,6 @@ from diamond.runtime.federation.messages.protocol import MetricSums, SiteDone
 from diamond.runtime.federation.replicas.drift import compares_replicas
 from diamond.runtime.federation.replicas.pieces import Pieces
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
-from diamond.runtime.training.metrics import CONVERGED
 
 
 class RoundExpectations:

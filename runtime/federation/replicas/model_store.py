@@ -7,11 +7,11 @@ import numpy as np
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.state_transfer import export_replica, import_replica
+from diamond.runtime.base.storage.run_layout import DISCLOSURES, RunDirectory
+from diamond.runtime.base.system.notes import NoteFn
+from diamond.runtime.core.training.saving.run_store import open_store
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.state.site_store import HISTORY, IS_COMMON, SiteStore
-from diamond.runtime.storage.run_layout import DISCLOSURES, RunDirectory
-from diamond.runtime.system.notes import NoteFn
-from diamond.runtime.training.saving.run_store import open_store
 
 
 class ModelStore(SiteStore):

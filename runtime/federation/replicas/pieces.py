@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from diamond.compiler.islands.collectives import Contribution, evaluate_collective
+from diamond.compiler.actors.collectives import Contribution, evaluate_collective
 from diamond.runtime.actors.messages import DTYPES, Array, Layouts
 
 # A batch is cut into about `NUM_PIECES` pieces. Fewer would lengthen the upload of the

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import jax
 
-from diamond.compiler.islands.island import Island
+from diamond.compiler.actors.island import Island
 from diamond.compiler.program.buffer_views import view_one_replica
 from diamond.compiler.step.spikes import SPIKES_KEY
 from diamond.compiler.step.state import State
@@ -33,11 +33,16 @@ from diamond.runtime.actors.rounds.state_transfer import (
     select_replica,
 )
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import leaves, resize
-from diamond.runtime.data.dataset import Dataset, LogFn
-from diamond.runtime.data.old_formats import CURRENT, Rules
-from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.core.checkpoints import leaves, resize
+from diamond.runtime.core.data.dataset import Dataset, LogFn
+from diamond.runtime.core.data.old_formats import CURRENT, Rules
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.tasks.tracing import trace_model_state
+from diamond.runtime.core.training.evaluation.site_metrics import choose_bins
+from diamond.runtime.core.training.schedule import crosses_multiple
+from diamond.runtime.core.training.session import Session
 from diamond.runtime.devices import prepare_devices
+from diamond.runtime.extensions.privacy.metrics import list_noisy_sums
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.replicas.link_bytes import estimate_link_bytes
 from diamond.runtime.federation.replicas.pieces import Pieces
@@ -46,11 +51,6 @@ from diamond.runtime.federation.spec.run_spec import (
     count_bytes,
     sketch_arrays,
 )
-from diamond.runtime.privacy.metrics import list_noisy_sums
-from diamond.runtime.tasks.tracing import trace_model_state
-from diamond.runtime.training.evaluation.site_metrics import choose_bins
-from diamond.runtime.training.schedule import crosses_multiple
-from diamond.runtime.training.session import Session
 
 
 def plan_replicas(

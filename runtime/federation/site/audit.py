@@ -20,9 +20,9 @@ from typing import Any
 
 from diamond.runtime.actors.messages import Message, encode_message
 from diamond.runtime.actors.protocol import Ready, Saved
+from diamond.runtime.base.storage.event_log import Event, EventLog, iter_events
 from diamond.runtime.failures import RunError, SetupError, wrap_os_errors
 from diamond.runtime.federation.messages import protocol
-from diamond.runtime.storage.event_log import Event, EventLog, iter_events
 
 AUDIT_FILE = "audit.jsonl"
 AGREED = "agreed"

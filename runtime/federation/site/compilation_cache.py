@@ -13,10 +13,10 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
-from diamond.runtime.storage.caches import inventory, marks
-from diamond.runtime.storage.files import find_cache_directory
-from diamond.runtime.storage.program_cache import allow_cache, keep_programs_in
-from diamond.runtime.system.notes import NoteFn
+from diamond.runtime.base.storage.caches import inventory, marks
+from diamond.runtime.base.storage.files import find_cache_directory
+from diamond.runtime.base.storage.program_cache import allow_cache, keep_programs_in
+from diamond.runtime.base.system.notes import NoteFn
 
 
 @contextlib.contextmanager

@@ -12,10 +12,10 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from diamond.runtime.data.python.user_arrays import read_forms
+from diamond.runtime.core.data.python.user_arrays import read_forms
+from diamond.runtime.extensions.tables.scans import to_scan
 from diamond.runtime.federation.base_model.digests import is_same_base
 from diamond.runtime.federation.messages.protocol import Offer
-from diamond.runtime.tables.scans import to_scan
 
 # This maps a topic, such as "classes", to its names in quotes.
 Names = dict[str, list[str]]

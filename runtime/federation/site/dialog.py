@@ -14,6 +14,7 @@ from typing import Any
 
 from diamond.compiler.step.task import SQUARED_NORM
 from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.runtime.extensions.external_models.imported.folder import Listing
 from diamond.runtime.federation.base_model import model_transfer
 from diamond.runtime.federation.disclosure import statement
 from diamond.runtime.federation.disclosure.stages import (
@@ -34,7 +35,6 @@ from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import AskConsent, Earlier
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.hub.imported.folder import Listing
 
 
 class ConsentDialog:

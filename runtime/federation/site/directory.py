@@ -13,6 +13,10 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from diamond.runtime.base.storage.lock import InUseError, find_owner, make_in_use_error
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network.certificates import (
     KEYS_FOLDER,
@@ -27,10 +31,6 @@ from diamond.runtime.federation.network.site import copy_key, find_key
 from diamond.runtime.federation.site.audit import copy_consents
 from diamond.runtime.federation.state.record import read_site_file
 from diamond.runtime.federation.state.record_backup import read_backup
-from diamond.runtime.storage.lock import InUseError, find_owner, make_in_use_error
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system.notes import NoteFn, as_warning
-from diamond.runtime.training.saving.run_directory import open_run
 
 OTHER_RUN = (
     "{path} has another run: join with --out and a new directory, or the one in which "

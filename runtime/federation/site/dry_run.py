@@ -11,23 +11,23 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.site_data import Descriptions
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.explain import describe_reading
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.data.dataset import LogFn
+from diamond.runtime.core.data.explain import describe_reading
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.extensions.policy.daily_limit import collect_policies
+from diamond.runtime.extensions.privacy.budget import check_budgets
+from diamond.runtime.extensions.tables.sites.comparison import compare_sites
 from diamond.runtime.failures import Failure, SetupError
 from diamond.runtime.federation.disclosure.statement import Preview, describe_run
 from diamond.runtime.federation.site.replicas.setup import SiteSetup
 from diamond.runtime.federation.spec.check import check_site_scheme
 from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.spec import PipelineSpec, plan_stages
-from diamond.runtime.policy.daily_limit import collect_policies
-from diamond.runtime.privacy.budget import check_budgets
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.tables.sites.comparison import compare_sites
 
 
 def dry_run_site(

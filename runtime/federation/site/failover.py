@@ -9,7 +9,7 @@ sites has the same key as before, and gets its own record back unasked.
 from typing import NoReturn
 
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.checkpoints.reader import CheckpointReader
+from diamond.runtime.core.checkpoints.reader import CheckpointReader
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.disclosure.stages import DATA_IS_READ
 from diamond.runtime.federation.messages import protocol

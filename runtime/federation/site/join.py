@@ -15,10 +15,16 @@ from typing import Any
 from diamond.dsl.support import check_branch_support
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.assembly.homes import open_root
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.data.old_formats import CURRENT, Rules, find_rules
-from diamond.runtime.data.place import Place, parse_sizes
+from diamond.runtime.assembly.run_storage import open_root
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.storage.sites import write_presence
+from diamond.runtime.base.system.background import repeat_in_background
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data.old_formats import CURRENT, Rules, find_rules
+from diamond.runtime.core.data.place import Place, parse_sizes
+from diamond.runtime.core.training.result import TrainingResult
+from diamond.runtime.extensions.policy.daily_limit import collect_policies
+from diamond.runtime.extensions.privacy.budget import check_budgets
 from diamond.runtime.failures import (
     DeviceError,
     RunError,
@@ -42,12 +48,6 @@ from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.state.growth import may_change_batch
 from diamond.runtime.federation.state.record import read_site_file
 from diamond.runtime.federation.state.results import decode_result
-from diamond.runtime.policy.daily_limit import collect_policies
-from diamond.runtime.privacy.budget import check_budgets
-from diamond.runtime.storage.sites import write_presence
-from diamond.runtime.system.background import repeat_in_background
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.result import TrainingResult
 
 REDIAL_SECONDS = 2.0  # the first pause before the site dials again
 # Each pause is `BACKOFF` times the one before, up to `MAX_BACKOFF` times the first. The

@@ -22,10 +22,10 @@ from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.protocol import Ready
 from diamond.runtime.actors.rounds.protocol import Train
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.data.dataset import LogFn
+from diamond.runtime.base.system.stop_signals import list_stop_signals
+from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.failures import Failure
 from diamond.runtime.federation.messages.protocol import Leave, MaskedDone, SiteDone
-from diamond.runtime.system.stop_signals import list_stop_signals
 
 
 class LeavingLink:

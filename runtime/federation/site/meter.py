@@ -20,6 +20,7 @@ from typing import Any
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.messages import Array, Message, RawMessage
 from diamond.runtime.actors.rounds.protocol import Contribute, StageMessage, Train
+from diamond.runtime.extensions.policy.daily_limit import charge_bytes
 from diamond.runtime.federation.copies.protocol import CheckpointPiece
 from diamond.runtime.federation.decoding import decode_at_site
 from diamond.runtime.federation.messages.protocol import InstructionDelta, QuotaError
@@ -28,7 +29,6 @@ from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.state.record import SiteFile
 from diamond.runtime.federation.state.record_backup import store_backup_delta
-from diamond.runtime.policy.daily_limit import charge_bytes
 
 # The count on disk is kept ahead of the true total by this share. The file then has to
 # be written only when the total has grown by that share, and not for every message.

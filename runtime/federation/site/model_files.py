@@ -12,10 +12,19 @@ from pathlib import Path
 
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.hub.imported import get_folder
-from diamond.dsl.vocabulary.hub.names import HubModel
+from diamond.dsl.vocabulary.external_models.imported import get_folder
+from diamond.dsl.vocabulary.external_models.names import HubModel
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model, get_adapter_folder
 from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.extensions.external_models.hub.listing import is_confirmed
+from diamond.runtime.extensions.external_models.imported.folder import check_pinned
+from diamond.runtime.extensions.external_models.pretrained import fetching, peft_folder
+from diamond.runtime.extensions.external_models.pretrained.shards import (
+    Shards,
+    describe_files,
+    open_download,
+)
+from diamond.runtime.extensions.policy.limits import DataLimits
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_model.digests import FILES
 from diamond.runtime.federation.base_model.model_transfer import (
@@ -31,11 +40,6 @@ from diamond.runtime.federation.base_model.small_files import (
 )
 from diamond.runtime.federation.messages.protocol import require
 from diamond.runtime.federation.site.state import SiteState
-from diamond.runtime.hub.imported.folder import check_pinned
-from diamond.runtime.hub.pretrained import fetching, peft_folder
-from diamond.runtime.hub.pretrained.shards import Shards, describe_files, open_download
-from diamond.runtime.hub.remote.listing import is_confirmed
-from diamond.runtime.policy.limits import DataLimits
 
 
 def obtain_graph(state: SiteState, link: Link, scheme: Scheme) -> Fetcher:

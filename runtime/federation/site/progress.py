@@ -17,12 +17,16 @@ from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.protocol import Measured, Ready
 from diamond.runtime.actors.rounds.protocol import Done, Passed, Rollback, Train
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.console.progress import StatusLine, format_duration
+from diamond.runtime.base.console.progress import StatusLine, format_duration
+from diamond.runtime.base.storage.sites import LiveFigures, write_presence
+from diamond.runtime.core.training.metrics import (
+    CONVERGED,
+    NOT_CONVERGED,
+    format_metrics,
+)
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.spec.run_spec import RunSpec
-from diamond.runtime.storage.sites import LiveFigures, write_presence
-from diamond.runtime.training.metrics import CONVERGED, NOT_CONVERGED, format_metrics
 
 # The file for `diamondc status` is written at most this often, as the device waits.
 PUBLISH_SECONDS = 2.0

@@ -15,8 +15,12 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
-from diamond.runtime.checkpoints.copies import copy_checkpoint
-from diamond.runtime.console.progress import Progress
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.storage.run_layout import RunDirectory, split_checkpoint
+from diamond.runtime.core.checkpoints.copies import copy_checkpoint
+from diamond.runtime.core.training.metrics import MetricsLog
+from diamond.runtime.core.training.profiler import Profiler
+from diamond.runtime.core.training.saving.start import Start
 from diamond.runtime.failures import Failure, SetupError, explain_out_of_memory
 from diamond.runtime.federation.base_model.digests import BaseCopy
 from diamond.runtime.federation.disclosure.statement import AnyPreview
@@ -39,10 +43,6 @@ from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.stages.batches import DataDescription, is_same_data
 from diamond.runtime.federation.state.branches import check_origin
 from diamond.runtime.federation.state.record import read_site_file
-from diamond.runtime.storage.run_layout import RunDirectory, split_checkpoint
-from diamond.runtime.training.metrics import MetricsLog
-from diamond.runtime.training.profiler import Profiler
-from diamond.runtime.training.saving.start import Start
 
 
 @dataclass(frozen=True, kw_only=True)

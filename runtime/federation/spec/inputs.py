@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Scheme, Text
-from diamond.dsl.vocabulary.hub.imported import get_folder
-from diamond.runtime.data.paths import find_file
+from diamond.dsl.vocabulary.external_models.imported import get_folder
+from diamond.runtime.core.data.paths import find_file
+from diamond.runtime.core.tasks.user_code.model_inputs import CALL
+from diamond.runtime.extensions.external_models.pretrained.start import TOKENIZER
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.spec.run_spec import RunSpec
-from diamond.runtime.hub.pretrained.start import TOKENIZER
-from diamond.runtime.tasks.user_code.model_inputs import CALL
 
 
 def name_inputs(spec: RunSpec) -> str:

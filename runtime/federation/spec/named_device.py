@@ -8,10 +8,10 @@ import jax
 
 from diamond.dsl.vocabulary.hardware import Device
 from diamond.dsl.vocabulary.queries.site_hardware import list_devices
+from diamond.runtime.base.system.libraries import describe_cuda_conflict
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.base.targets import describe_mismatch
 from diamond.runtime.federation.spec.run_spec import RunSpec
-from diamond.runtime.system.libraries import describe_cuda_conflict
-from diamond.runtime.system.notes import NoteFn, as_warning
-from diamond.runtime.targets import describe_mismatch
 
 
 def _find_named_device(spec: RunSpec, site: int) -> Device | None:

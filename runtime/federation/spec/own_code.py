@@ -4,8 +4,8 @@ A plugin may import code of which each site has another copy. The coordinator th
 compares what that code computes before it admits a site.
 """
 
-from diamond.runtime.tasks.user_code.digests import Likeness, compare_code
-from diamond.runtime.training.session import Session
+from diamond.runtime.core.tasks.user_code.digests import Likeness, compare_code
+from diamond.runtime.core.training.session import Session
 
 
 def list_code_disclosures(session: Session) -> list[str]:

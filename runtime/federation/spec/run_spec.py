@@ -20,9 +20,9 @@ from diamond.dsl.vocabulary.queries.members import count_witnesses
 from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.rounds.protocol import RoundConfig
-from diamond.runtime.checkpoints import identity
-from diamond.runtime.training.saving.run_store import describe_session
-from diamond.runtime.training.session import Session
+from diamond.runtime.core.checkpoints import identity
+from diamond.runtime.core.training.saving.run_store import describe_session
+from diamond.runtime.core.training.session import Session
 
 # Devices round the initial weights differently, in about the seventh digit. Two sets of
 # initial weights therefore count as equal if they agree within this share of their

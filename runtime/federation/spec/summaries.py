@@ -20,33 +20,37 @@ import numpy as np
 from diamond.dsl.vocabulary import Clicks, Scheme, Table
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.dsl.vocabulary.sums import learns_by_sums
-from diamond.runtime.data import Batch, Dataset
-from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.dataset import Fingerprint
-from diamond.runtime.data.old_formats import FORMAT_3_MARKER
-from diamond.runtime.data.python.user_arrays import Padded
-from diamond.runtime.data.python.user_datasets import (
+from diamond.runtime.core.data import Batch, Dataset
+from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.dataset import Fingerprint
+from diamond.runtime.core.data.old_formats import FORMAT_3_MARKER
+from diamond.runtime.core.data.python.user_arrays import Padded
+from diamond.runtime.core.data.python.user_datasets import (
     FunctionDataset,
     UserDataset,
     count_held_out,
     flatten_dataset,
     restore_tree,
 )
-from diamond.runtime.data.sites import summaries as site_summaries
-from diamond.runtime.data.sites.dataset import (
+from diamond.runtime.core.data.sites import summaries as site_summaries
+from diamond.runtime.core.data.sites.dataset import (
     SiteCounts,
     SiteDataset,
     count_examples,
     read_classes,
 )
-from diamond.runtime.data.sites.summaries import (
+from diamond.runtime.core.data.sites.summaries import (
     SiteSummary,
     combine,
     combine_doubts,
     combine_flows,
 )
-from diamond.runtime.sums.columns import COLUMNS, describe_columns, read_columns
-from diamond.runtime.tasks.built_in import count_categories
+from diamond.runtime.core.tasks.built_in import count_categories
+from diamond.runtime.extensions.statistics.columns import (
+    COLUMNS,
+    describe_columns,
+    read_columns,
+)
 
 
 def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:

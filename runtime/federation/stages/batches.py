@@ -25,17 +25,20 @@ import numpy as np
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.actors.messages import Array
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.corpus.remote_shards import Versions
-from diamond.runtime.data.dataset import CONTENTS_KEY, select_rows
-from diamond.runtime.data.paths import digest_file
-from diamond.runtime.data.python.user_datasets import FunctionDataset, count_held_out
-from diamond.runtime.data.sites import summaries
-from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
+from diamond.runtime.base.storage.sites import FIRST_STEP
+from diamond.runtime.base.storage.untrusted_json import check_count, check_type
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.corpus.remote_shards import Versions
+from diamond.runtime.core.data.dataset import CONTENTS_KEY, select_rows
+from diamond.runtime.core.data.paths import digest_file
+from diamond.runtime.core.data.python.user_datasets import (
+    FunctionDataset,
+    count_held_out,
+)
+from diamond.runtime.core.data.sites import summaries
+from diamond.runtime.core.data.sites.dataset import SiteCounts, SiteDataset
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.spec.summaries import make_stand_in
-from diamond.runtime.storage.sites import FIRST_STEP
-from diamond.runtime.storage.untrusted_json import check_count, check_type
 
 # These limits bound the memory that site 0 can make the others use. They apply to a
 # batch, to the batches of a round, and to the held-out examples.

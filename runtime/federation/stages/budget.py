@@ -9,19 +9,23 @@ data, and so never changes: metrics of other examples could not be compared.
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from diamond.compiler.islands.stages.program import make_stage_scheme
+from diamond.compiler.actors.stages.program import make_stage_scheme
 from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.stages.evaluation import HELD_OUT, REPLICA
 from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.assembly.shares import MAX_SHARE, Uploads, may_evaluate_fewer
-from diamond.runtime.data.compact import estimate_packed_shapes
-from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.assembly.estimates.shares import (
+    MAX_SHARE,
+    Uploads,
+    may_evaluate_fewer,
+)
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data.compact import estimate_packed_shapes
+from diamond.runtime.core.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.batches import DataDescription
 from diamond.runtime.federation.stages.exchanges import StageExchanges
 from diamond.runtime.federation.stages.message_schedule import BATCH, MessageSchedule
-from diamond.runtime.system.notes import as_warning
 
 
 @dataclass(frozen=True)

@@ -6,20 +6,20 @@ So a site is refused only if the stage is clearly too large, and is otherwise wa
 
 from dataclasses import replace
 
-from diamond.compiler.islands.stages.estimates import estimate_stages
-from diamond.compiler.islands.stages.passes import limit_under_way
-from diamond.compiler.islands.stages.products import limit_room
+from diamond.compiler.actors.stages.estimates import estimate_stages
+from diamond.compiler.actors.stages.passes import limit_under_way
+from diamond.compiler.actors.stages.products import limit_room
 from diamond.compiler.program.peak_memory import count_state_bytes
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.assembly.stages import advise_on_memory
+from diamond.runtime.assembly.estimates.stages import advise_on_memory
+from diamond.runtime.base.system.memory import find_host_memory
+from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.site_store import SiteStore
-from diamond.runtime.system.memory import find_host_memory
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 
 def check_room(spec: PipelineSpec, stage: int, note: NoteFn) -> None:

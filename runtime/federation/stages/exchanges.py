@@ -13,7 +13,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import NamedTuple
 
-from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.rounds.protocol import Contribute, encode_contributions

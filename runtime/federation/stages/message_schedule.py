@@ -17,18 +17,18 @@ from typing import Any, NamedTuple
 import jax
 import numpy as np
 
-from diamond.compiler.islands.stages.cut import find_holders
-from diamond.compiler.islands.stages.passes import find_codec
-from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.actors.stages.cut import find_holders
+from diamond.compiler.actors.stages.passes import find_codec
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.program.batches import count_examples
 from diamond.compiler.step.task import BatchShapes, resize_batch
 from diamond.runtime.actors.messages import DTYPES, Layouts, is_count
 from diamond.runtime.actors.rounds.protocol import Instruct, Instruction, StageMessage
 from diamond.runtime.actors.stages import evaluation, step
 from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.data.compact import list_packed_layouts
-from diamond.runtime.data.dataset import make_batch_shapes
-from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.core.data.compact import list_packed_layouts
+from diamond.runtime.core.data.dataset import make_batch_shapes
+from diamond.runtime.core.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.stages.exchanges import StageExchanges, Update
 
 BATCH = "batch"

@@ -9,13 +9,13 @@ from dataclasses import replace
 
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary import Epochs, Scheme
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.place import Place
-from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.system.notes import NoteFn, as_warning
-from diamond.runtime.tasks.lengths import convert_lengths
-from diamond.runtime.training.session import Session
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.place import Place
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.tasks.lengths import convert_lengths
+from diamond.runtime.core.training.session import Session
 
 # Below this share of its peak, a learning rate counts as decayed.
 DECAYED_SHARE = 0.1

@@ -12,12 +12,12 @@ from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.loading import load_data
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.base.processes import ALONE
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.failures import DataError, wrap_value_errors
 from diamond.runtime.federation.stages import batches
 from diamond.runtime.federation.stages.batches import DataDescription
-from diamond.runtime.processes import ALONE
 
 
 class OwnData(NamedTuple):

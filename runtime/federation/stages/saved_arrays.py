@@ -3,15 +3,15 @@
 from collections.abc import Collection
 
 from diamond.compiler.step.frozen import find_frozen_tensors
-from diamond.runtime.checkpoints import frozen, leaves, mismatches
-from diamond.runtime.checkpoints.reshard import get_state_prefix
-from diamond.runtime.federation.spec.run_spec import count_bytes
-from diamond.runtime.federation.stages.spec import NamedLayouts, PipelineSpec
-from diamond.runtime.processes import ALONE
-from diamond.runtime.training.saving.restore import (
+from diamond.runtime.base.processes import ALONE
+from diamond.runtime.core.checkpoints import frozen, leaves, mismatches
+from diamond.runtime.core.checkpoints.reshard import get_state_prefix
+from diamond.runtime.core.training.saving.restore import (
     EXCHANGE_PREFIXES,
     RESETTABLE_PREFIXES,
 )
+from diamond.runtime.federation.spec.run_spec import count_bytes
+from diamond.runtime.federation.stages.spec import NamedLayouts, PipelineSpec
 
 DIGEST_BYTES = 32
 

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.collector import pause_collector
-from diamond.compiler.islands.stages.cut import find_holders
+from diamond.compiler.actors.stages.cut import find_holders
+from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.task import Params, resize_batch
@@ -28,11 +28,16 @@ from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.preflight import list_evaluated, preflight
 from diamond.runtime.assembly.session import open_joined_session
-from diamond.runtime.checkpoints import identity, leaves
-from diamond.runtime.data import Batch, Dataset
-from diamond.runtime.data.dataset import LogFn
-from diamond.runtime.data.old_formats import CURRENT
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.sites import BLOCKS_FIELD, FIRST_STEP
+from diamond.runtime.core.checkpoints import identity, leaves
+from diamond.runtime.core.data import Batch, Dataset
+from diamond.runtime.core.data.dataset import LogFn
+from diamond.runtime.core.data.old_formats import CURRENT
+from diamond.runtime.core.training.schedule import crosses_multiple
+from diamond.runtime.core.training.session import Session
 from diamond.runtime.devices import prepare_devices
+from diamond.runtime.extensions.external_models.pretrained.shards import Shards
 from diamond.runtime.failures import wrap_value_errors
 from diamond.runtime.federation.spec.run_spec import RunSpec, sketch_arrays
 from diamond.runtime.federation.stages import batches
@@ -45,11 +50,6 @@ from diamond.runtime.federation.stages.message_schedule import (
     plan_messages,
 )
 from diamond.runtime.federation.stages.new_data import begin_epoch_at, count_epochs_from
-from diamond.runtime.hub.pretrained.shards import Shards
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import BLOCKS_FIELD, FIRST_STEP
-from diamond.runtime.training.schedule import crosses_multiple
-from diamond.runtime.training.session import Session
 
 NamedLayouts = dict[str, tuple[str, tuple[int, ...]]]
 

@@ -10,10 +10,10 @@ import json
 from collections.abc import Collection
 from pathlib import Path
 
-from diamond.runtime.storage import files
-from diamond.runtime.storage.sites import VERSION
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.storage.untrusted_json import parse_json
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.sites import VERSION
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.base.storage.untrusted_json import parse_json
 
 SHOWN_FILE = "sites/shown.json"
 _MAX_SHOWN_BYTES = 2**16

@@ -9,18 +9,18 @@ has to name the checkpoint, so a coordinator cannot reach into a site's other ru
 from dataclasses import replace
 from pathlib import Path
 
-from diamond.runtime.checkpoints import manifest
+from diamond.runtime.base.storage.run_layout import (
+    RunDirectory,
+    format_step_name,
+    split_checkpoint,
+)
+from diamond.runtime.base.storage.sites import FIRST_STEP
+from diamond.runtime.core.checkpoints import manifest
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import SUMMARY
 from diamond.runtime.federation.state.record import Record, read_record
 from diamond.runtime.federation.state.site_store import HISTORY
-from diamond.runtime.storage.run_layout import (
-    RunDirectory,
-    format_step_name,
-    split_checkpoint,
-)
-from diamond.runtime.storage.sites import FIRST_STEP
 
 _WITHOUT_IT = (
     "A site that has a whole replica and was away at that step can omit --branch-from, "

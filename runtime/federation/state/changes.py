@@ -13,11 +13,11 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Scheme, Table
 from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.extensions.tables.scans import to_scan
+from diamond.runtime.extensions.tables.sites import comparison
+from diamond.runtime.extensions.tables.sites.meanings import have_other_event_codes
+from diamond.runtime.extensions.tables.wildcards import select_columns
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.tables.scans import to_scan
-from diamond.runtime.tables.sites import comparison
-from diamond.runtime.tables.sites.meanings import have_other_event_codes
-from diamond.runtime.tables.wildcards import select_columns
 
 ADDED = "was added"
 CHANGED = "has changed its data or its folder"

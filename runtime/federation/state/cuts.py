@@ -7,9 +7,9 @@ coordinator's copy.
 
 from typing import NamedTuple
 
-from diamond.runtime.checkpoints.identity import Meta
-from diamond.runtime.checkpoints.layout import MESH_FIELD, find_pipeline
-from diamond.runtime.storage.sites import BLOCKS_FIELD
+from diamond.runtime.base.storage.sites import BLOCKS_FIELD
+from diamond.runtime.core.checkpoints.identity import Meta
+from diamond.runtime.core.checkpoints.layout import MESH_FIELD, find_pipeline
 
 
 class Cut(NamedTuple):

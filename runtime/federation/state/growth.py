@@ -14,10 +14,22 @@ from diamond.dsl.vocabulary import Chats, Epochs, Scheme
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
-from diamond.runtime.checkpoints import compatibility, identity
-from diamond.runtime.data.dataset import CONTENTS_KEY
-from diamond.runtime.data.place import Place, parse_sizes
-from diamond.runtime.data.sites.summaries import combine
+from diamond.runtime.base.system.notes import NoteFn
+from diamond.runtime.core.checkpoints import compatibility, identity
+from diamond.runtime.core.data.dataset import CONTENTS_KEY
+from diamond.runtime.core.data.place import Place, parse_sizes
+from diamond.runtime.core.data.sites.summaries import combine
+from diamond.runtime.core.training.saving.fit import check_former_optimizer
+from diamond.runtime.core.training.saving.places import measure_batch
+from diamond.runtime.core.training.saving.run_store import WAY_OUT
+from diamond.runtime.core.training.saving.start import (
+    Start,
+    check_steps_left,
+    find_length_problem,
+    plan_start,
+)
+from diamond.runtime.core.training.schedule import make_schedule
+from diamond.runtime.core.training.skipped_batches import SkippedBatches
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.protocol import SCAN, SUMMARY
 from diamond.runtime.federation.spec.run_spec import RunSpec
@@ -25,18 +37,6 @@ from diamond.runtime.federation.state.changes import ADDED, must_restart
 from diamond.runtime.federation.state.cuts import find_blocks, recut_meta
 from diamond.runtime.federation.state.record import FormerSettings, Record
 from diamond.runtime.federation.state.row_length import copy_context
-from diamond.runtime.system.notes import NoteFn
-from diamond.runtime.training.saving.fit import check_former_optimizer
-from diamond.runtime.training.saving.places import measure_batch
-from diamond.runtime.training.saving.run_store import WAY_OUT
-from diamond.runtime.training.saving.start import (
-    Start,
-    check_steps_left,
-    find_length_problem,
-    plan_start,
-)
-from diamond.runtime.training.schedule import make_schedule
-from diamond.runtime.training.skipped_batches import SkippedBatches
 
 # The other settings have shaped the sites' descriptions of their data, or their privacy
 # budgets, both of which last for the whole run.

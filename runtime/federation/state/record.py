@@ -15,7 +15,18 @@ from pathlib import Path
 from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar, get_type_hints
 
 from diamond.runtime.actors.messages import from_json
-from diamond.runtime.data.place import BatchSize
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.run_layout import MAX_TO_KEEP
+from diamond.runtime.base.storage.sites import (
+    FIRST_STEP,
+    MAX_RECORD_BYTES,
+    RECORD_FILE,
+    VERSION,
+    check_version,
+)
+from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.core.data.place import BatchSize
+from diamond.runtime.core.training.schedule import is_archive_due
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import SUMMARY, TrainingStart
@@ -24,17 +35,6 @@ from diamond.runtime.federation.state.timeline import (
     MAX_STARTS,
     Timeline,
 )
-from diamond.runtime.storage import files
-from diamond.runtime.storage.run_layout import MAX_TO_KEEP
-from diamond.runtime.storage.sites import (
-    FIRST_STEP,
-    MAX_RECORD_BYTES,
-    RECORD_FILE,
-    VERSION,
-    check_version,
-)
-from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.training.schedule import is_archive_due
 
 SITE_FILE = "site.json"
 MAX_SITE_BYTES = 2**24

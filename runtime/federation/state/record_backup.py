@@ -31,7 +31,11 @@ from diamond.runtime.actors.messages import (
     to_typed,
     weigh_json,
 )
-from diamond.runtime.data.place import BatchSize
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.core.data.place import BatchSize
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.extensions.external_models.pretrained.pins import read_pin
 from diamond.runtime.failures import wrap_os_errors
 from diamond.runtime.federation.messages.checkpoint_id import (
     CheckpointId,
@@ -47,10 +51,6 @@ from diamond.runtime.federation.state.record import DataChange, FormerSettings, 
 from diamond.runtime.federation.state.timeline import (
     Timeline,
 )
-from diamond.runtime.hub.pretrained.pins import read_pin
-from diamond.runtime.storage import files
-from diamond.runtime.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.training.controller import RunController
 
 BACKUP_FILE = "sites/memo.json"
 SCHEME_FILE = "sites/served.diamond"

@@ -8,11 +8,11 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from diamond.runtime.base.storage.run_layout import RunDirectory, format_step_name
+from diamond.runtime.core.training.evaluation.evaluations import LoggedMetrics
+from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.failures import RunError, RunInterruptedError
 from diamond.runtime.federation.messages.protocol import Evaluation, Finish
-from diamond.runtime.storage.run_layout import RunDirectory, format_step_name
-from diamond.runtime.training.evaluation.evaluations import LoggedMetrics
-from diamond.runtime.training.result import TrainingResult
 
 _FIELDS = "steps", "loss", "metrics", "steps_per_second", "best_step"
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from diamond.dsl.vocabulary import Chats, Scheme, Text, Transformer
 from diamond.dsl.vocabulary.data import CHAT_CONTEXT
-from diamond.runtime.data.old_formats import Rules
+from diamond.runtime.core.data.old_formats import Rules
 from diamond.runtime.failures import SetupError
 
 

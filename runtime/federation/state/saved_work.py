@@ -26,6 +26,8 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.federation.messages.checkpoint_id import (
     CheckpointId,
     have_histories,
@@ -46,8 +48,6 @@ from diamond.runtime.federation.state.record_backup import (
 from diamond.runtime.federation.state.timeline import (
     Timeline,
 )
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.system.notes import NoteFn, as_warning
 
 # This has the checkpoints at each site that is ready.
 Holdings = Mapping[int, Sequence[CheckpointId]]

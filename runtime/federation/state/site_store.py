@@ -13,27 +13,34 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.roles import has_private_files
-from diamond.runtime.checkpoints import compatibility, copies
-from diamond.runtime.checkpoints.reader import CheckpointReader
-from diamond.runtime.checkpoints.store import AllCorruptError
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.data.dataset import CONTENTS_KEY
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.processes.frozen_check import (
+    describe_damage,
+    record_checksums,
+)
+from diamond.runtime.base.storage.run_layout import (
+    ARCHIVED,
+    MAX_TO_KEEP,
+    STAGE,
+)
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.checkpoints import compatibility, copies
+from diamond.runtime.core.checkpoints.reader import CheckpointReader
+from diamond.runtime.core.checkpoints.store import AllCorruptError
+from diamond.runtime.core.data.dataset import CONTENTS_KEY
+from diamond.runtime.core.training.saving.restore import (
+    ProgramPlace,
+    ReplicaPlace,
+    restore,
+)
+from diamond.runtime.core.training.saving.run_store import WAY_OUT, RunStore
+from diamond.runtime.core.training.saving.start import Start, recall_start
+from diamond.runtime.core.training.schedule import is_archive_due
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import DAMAGED
 from diamond.runtime.federation.state.cuts import is_recut, recut_meta
 from diamond.runtime.federation.state.growth import check_changes, resize_meta
-from diamond.runtime.processes.frozen_check import describe_damage, record_checksums
-from diamond.runtime.storage.run_layout import (
-    ARCHIVED,
-    MAX_TO_KEEP,
-    STAGE,
-)
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.saving.restore import ProgramPlace, ReplicaPlace, restore
-from diamond.runtime.training.saving.run_store import WAY_OUT, RunStore
-from diamond.runtime.training.saving.start import Start, recall_start
-from diamond.runtime.training.schedule import is_archive_due
 
 # These are keys in a checkpoint's metadata.
 HISTORY = "history"

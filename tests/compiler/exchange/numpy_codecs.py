@@ -8,10 +8,10 @@ import zlib
 
 import numpy as np
 
-from diamond.compiler.random_bits import Stream
+from diamond.compiler.backend.random_bits import Stream
 from diamond.dsl.vocabulary import NoCompression, Sign
-from diamond.runtime.reference.compression.blockwise import BlockContext
-from diamond.runtime.reference.compression.registry import BLOCK_CODECS
+from diamond.runtime.core.reference.compression.blockwise import BlockContext
+from diamond.runtime.core.reference.compression.registry import BLOCK_CODECS
 from tests.compiler.exchange.members import AXIS
 
 

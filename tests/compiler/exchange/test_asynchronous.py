@@ -5,12 +5,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import Stream, make_key, uniform
 from diamond.compiler.exchange.consistency.asynchronous import asynchronous
 from diamond.compiler.exchange.consistency.hogwild import hogwild
 from diamond.compiler.exchange.consistency.synchronous import synchronous
 from diamond.compiler.exchange.staleness import make_delay_distribution
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.random_bits import Stream, make_key, uniform
 from diamond.dsl.vocabulary import Delays
 from tests.compiler.exchange.members import AXIS
 from tests.compiler.exchange.numpy_codecs import seed_of

@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
+from diamond.compiler.backend.random_bits import make_key
 from diamond.compiler.exchange.registry import CODECS, make_codec
-from diamond.compiler.random_bits import make_key
 from diamond.dsl.vocabulary import Cast, Int4, Int8, NoCompression, Qsgd, Sign, TopK
 from tests.compiler.exchange import numpy_codecs
 

@@ -15,13 +15,15 @@ from diamond.dsl.cite import collect_citations
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.sources import open_data
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.reference.centralization.parameter_server import sample_stragglers
-from diamond.runtime.reference.coded import decode_gradients
-from diamond.runtime.reference.context import ExchangeContext
-from diamond.runtime.reference.vectors import flatten
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.reference.centralization.parameter_server import (
+    sample_stragglers,
+)
+from diamond.runtime.core.reference.coded import decode_gradients
+from diamond.runtime.core.reference.context import ExchangeContext
+from diamond.runtime.core.reference.vectors import flatten
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.plans import parse_plan
 
 # Plain SGD, since Adam would hide a wrong scale of the gradients.

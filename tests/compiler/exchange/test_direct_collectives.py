@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.compat import make_mesh
+from diamond.compiler.backend.compat import make_mesh
 from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.plan import list_step_variants

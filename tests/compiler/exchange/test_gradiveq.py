@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import Stream, fold_in, make_key, uniform
 from diamond.compiler.exchange.compression.gradiveq import gradiveq
 from diamond.compiler.exchange.wire import mesh_wire
-from diamond.compiler.random_bits import Stream, fold_in, make_key, uniform
 from diamond.dsl.vocabulary import Gradiveq
 from diamond.exchange import synchronous
 from tests.compiler.exchange.members import AXIS, exchange_rounds

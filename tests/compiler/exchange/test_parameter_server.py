@@ -7,9 +7,9 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import Stream
 from diamond.compiler.exchange.payloads.owners import send_to_owners
 from diamond.compiler.exchange.stragglers import sample_stragglers
-from diamond.compiler.random_bits import Stream
 from diamond.dsl.vocabulary import (
     Asynchronous,
     Call,

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import fold_in, make_key, uniform
 from diamond.compiler.exchange.compression.powersgd import powersgd
-from diamond.compiler.random_bits import fold_in, make_key, uniform
 from tests.compiler.exchange.rounds import (
     average_of,
     drawn,

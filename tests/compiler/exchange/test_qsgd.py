@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import make_key
 from diamond.compiler.exchange.compression.qsgd import qsgd
-from diamond.compiler.random_bits import make_key
 
 SIZE = 32
 DRAWS = 2000

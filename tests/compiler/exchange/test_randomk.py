@@ -5,8 +5,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import Stream, bits, make_key
 from diamond.compiler.exchange.compression.randomk import randomk, sample_indices
-from diamond.compiler.random_bits import Stream, bits, make_key
 from tests.compiler.exchange.numpy_codecs import seed_of
 from tests.compiler.exchange.rounds import (
     average_of,

@@ -7,7 +7,7 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary import AllReduce, Int8, NoCompression, TopK
-from diamond.runtime.reference.centralization import robust as reference
+from diamond.runtime.core.reference.centralization import robust as reference
 from tests.compiler.exchange.mixers import SHAPES, alike, mixed, mixer_for, sent
 from tests.compiler.exchange.rounds import drawn
 

@@ -5,13 +5,13 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import Stream, make_key, uniform
 from diamond.compiler.exchange.staleness import (
     init_versions,
     make_delay_distribution,
     push_version,
     read_version,
 )
-from diamond.compiler.random_bits import Stream, make_key, uniform
 from diamond.dsl.vocabulary import Delays
 from tests.compiler.exchange.members import over_members
 from tests.compiler.exchange.numpy_codecs import seed_of

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import Stream, make_key, uniform
 from diamond.compiler.exchange.compression.ternary import ternary
-from diamond.compiler.random_bits import Stream, make_key, uniform
 from tests.compiler.exchange.numpy_codecs import seed_of
 from tests.compiler.exchange.rounds import (
     SHAPES,

@@ -15,9 +15,9 @@ from diamond.compiler.exchange.registry import make_compressor
 from diamond.compiler.exchange.wire import MessageRecorder
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.vocabulary import TileTopK
-from diamond.runtime.reference import compression as reference
-from diamond.runtime.reference import context as reference_context
-from diamond.runtime.reference.compression.tile_topk import list_tiles
+from diamond.runtime.core.reference import compression as reference
+from diamond.runtime.core.reference import context as reference_context
+from diamond.runtime.core.reference.compression.tile_topk import list_tiles
 from tests.compiler.exchange.members import exchange_rounds
 from tests.compiler.exchange.rounds import drawn, exchanged, means_of, messages_of
 

@@ -10,7 +10,7 @@ import optax
 import pytest
 from flax import nnx
 
-from diamond.compiler.compat import iter_inner_jaxprs
+from diamond.compiler.backend.compat import iter_inner_jaxprs
 from diamond.compiler.parallelism import zero
 from diamond.compiler.parallelism.layers import block_loop
 from diamond.compiler.parallelism.layers.block_loop import (
@@ -21,10 +21,10 @@ from diamond.compiler.parallelism.layers.block_loop import (
 )
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Expert, Int8, Local, Lora, Sequence, Tensor, Zero
-from diamond.runtime.models.layers import init_weights
-from diamond.runtime.models.transformer import TransformerModule
-from diamond.runtime.tasks import built_in
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.models.layers import init_weights
+from diamond.runtime.core.models.transformer import TransformerModule
+from diamond.runtime.core.tasks import built_in
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.shards import MODEL, VOCAB, Tokens, cut_scheme, tokens_at
 
 DEEP = dataclasses.replace(MODEL, layers=6)

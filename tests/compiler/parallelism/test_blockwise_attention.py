@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.runtime.models.attention import (
+from diamond.runtime.core.models.attention import (
     apply_rope,
     causal_attention,
     compute_rope_freqs,

@@ -6,15 +6,15 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.compat import iter_equations
+from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.parallelism.layers import block_loop
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.measure import make_mesh_measure
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Bottleneck, Call, Lora, Sequence, Tensor, Zero
-from diamond.runtime.tasks import built_in
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks import built_in
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers import pipelines
 from tests.helpers.experts import EXPERT
 from tests.helpers.islands import fp64 as fp64

@@ -26,8 +26,8 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.columns import (
     Images,
     columns_program,

@@ -32,10 +32,10 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.reference.shards import ReplicaSharding
-from diamond.runtime.reference.vectors import Layout
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.reference.shards import ReplicaSharding
+from diamond.runtime.core.reference.vectors import Layout
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.experts import (

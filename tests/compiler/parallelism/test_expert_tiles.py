@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from diamond.compiler.compat import iter_equations
+from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.parallelism.layers import expert_tiles
 from diamond.compiler.program.estimation.model_flops import count_model_flops
 

@@ -11,13 +11,13 @@ import pytest
 from jax.experimental.pallas.ops.tpu import splash_attention as splash
 from jax.sharding import Mesh, PartitionSpec
 
-from diamond.compiler.compat import get_manual_device_kind, make_splash_kernel
-from diamond.compiler.compat.private import Fallback
+from diamond.compiler.backend.compat import get_manual_device_kind, make_splash_kernel
+from diamond.compiler.backend.compat.private import Fallback
 from diamond.compiler.parallelism.layers import fused_attention as fused
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
 from diamond.compiler.parallelism.layers.kernel_trial import AttentionCase, try_kernel
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
-from diamond.runtime.models.attention import causal_attention
+from diamond.runtime.core.models.attention import causal_attention
 from tests.helpers.kernels import stand_in_for_cudnn
 from tests.helpers.lengths import blocks_of, iter_equations
 from tests.helpers.lost_names import list_names, lose_name

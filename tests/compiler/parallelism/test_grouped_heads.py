@@ -15,8 +15,8 @@ from diamond.compiler.parallelism.layers.blockwise_attention import (
 from diamond.compiler.parallelism.layers.online_softmax import QueryResiduals
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.vocabulary import Pipeline, Scheme, Sequence, Tensor, Zero
-from diamond.runtime.models.attention import causal_attention
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.models.attention import causal_attention
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.pipelines import piped, piped_program, piped_task

@@ -11,7 +11,7 @@ from diamond.compiler.parallelism.zero import MAX_PACKED_VALUES, _split_bucket
 from diamond.compiler.plan import StrategyTraffic
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Tensor, Transformer, Zero
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.shards import EXAMPLES, MODEL, TOKENS, cut_program, cut_scheme
 
 FP32 = 4

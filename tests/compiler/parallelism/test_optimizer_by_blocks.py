@@ -12,7 +12,7 @@ import pytest
 import diamond
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import vmap_over_blocks
 from diamond.dsl.vocabulary import Pipeline, Tensor, Zero
-from diamond.runtime.models import functionalize
+from diamond.runtime.core.models import functionalize
 from tests.helpers.modules import RULES, Ladder, numbers_at, squares, staged_scheme
 
 Tree = Any

@@ -23,10 +23,10 @@ from diamond.dsl.vocabulary import (
     Zero,
 )
 from diamond.dsl.vocabulary.queries.groups import is_target
-from diamond.runtime.models import make_module_factory
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.task import make_task
-from diamond.runtime.training.evaluation.remarks import describe_evaluation
+from diamond.runtime.core.models import make_module_factory
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.task import make_task
+from diamond.runtime.core.training.evaluation.remarks import describe_evaluation
 from tests.helpers import shards
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair

@@ -28,8 +28,8 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.checkpoints import CheckpointStore
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.modules import (
     WIDTH,
     Ladder,

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Int8, Local, Nesterov, Scheme, Sequence, Tensor, Zero
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.pipelines import (
     MODEL,
     TERMS,

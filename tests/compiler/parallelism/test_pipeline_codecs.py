@@ -26,8 +26,8 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.reference.pipeline import _compute_loss, round_trip
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.reference.pipeline import _compute_loss, round_trip
 from tests.helpers.experts import EXPERT
 from tests.helpers.modules import Ladder, numbers_at, staged_scheme
 from tests.helpers.pipelines import MODEL, piped, piped_program

@@ -20,7 +20,7 @@ from diamond.compiler.program.explanation.explain import explain
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Pipeline, Tensor, Transformer, Zero
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.pipelines import MODEL, TERMS, piped, piped_program, piped_task
 from tests.helpers.plans import parse_plan
 from tests.helpers.shards import EXAMPLES, TOKENS, Tokens, tokens_at

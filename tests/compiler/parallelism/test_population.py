@@ -34,8 +34,8 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.columns import MODEL, Images, images_at
 from tests.helpers.plans import parse_plan
 from tests.helpers.shards import MODEL as TRANSFORMER

@@ -24,7 +24,7 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.lengths import blocks_of
 from tests.helpers.shards import cut_scheme
 from tests.helpers.texts import make_text

@@ -12,7 +12,7 @@ import pytest
 from flax import nnx
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.compat import make_abstract_mesh
+from diamond.compiler.backend.compat import make_abstract_mesh
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, move_as_bits
 from diamond.compiler.plan.text import format_plan
@@ -32,11 +32,11 @@ from diamond.dsl.vocabulary import (
 from diamond.dsl.vocabulary.data import Digits
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.assembly.sources import open_data
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.models.layers import NORMS
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.losses import cross_entropy
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.models.layers import NORMS
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.losses import cross_entropy
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.experts import EXPERT, mixed, mixed_program

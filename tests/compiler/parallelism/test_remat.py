@@ -26,7 +26,7 @@ from diamond.compiler.program.estimation.liveness import (
 )
 from diamond.compiler.program.program import Program
 from diamond.dsl.vocabulary import Expert, Int8, Scheme, Sequence, Tensor, Zero
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.shards import (

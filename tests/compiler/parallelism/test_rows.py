@@ -17,7 +17,7 @@ from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program import row_executables
 from diamond.compiler.program.explanation.explain import count_dense_bytes
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.plans import parse_plan
 
 ROWS, BATCH, STEPS = 400, 16, 5

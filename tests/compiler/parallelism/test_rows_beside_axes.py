@@ -14,7 +14,7 @@ from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.plan.text import format_plan
 from diamond.dsl.legality.parallelism.rows import OPTIMIZER_ADVICE
 from diamond.dsl.load import load_text
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.parallelism.test_rows import (
     VARIANTS,
     Net,

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.compat import make_abstract_mesh, make_mesh
+from diamond.compiler.backend.compat import make_abstract_mesh, make_mesh
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
 from diamond.compiler.parallelism.sequence import SequenceGroup, make_zigzag_order
@@ -16,12 +16,12 @@ from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Sequence, Zero
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.runtime.models.attention import (
+from diamond.runtime.core.models.attention import (
     apply_rope,
     causal_attention,
     compute_rope_freqs,
 )
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.plans import parse_plan
 from tests.helpers.shards import Tokens, cut_program, cut_scheme, task_of, tokens_at
 

@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary import (
     TopK,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.covers import cover

@@ -8,7 +8,7 @@ import pytest
 
 from diamond.compiler.parallelism.stages.messages import decode_message, encode_message
 from diamond.dsl.vocabulary import Rotated
-from diamond.runtime.reference.pipeline import round_trip
+from diamond.runtime.core.reference.pipeline import round_trip
 
 
 @functools.partial(jax.jit, static_argnums=0)

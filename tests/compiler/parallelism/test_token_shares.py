@@ -13,7 +13,7 @@ from diamond.compiler.plan import TEMPORARIES
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.estimation.estimates import add_activation_memory
 from diamond.dsl.vocabulary import Lora, Tensor
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.shards import MODEL, TOKENS, Tokens, cut_scheme, task_of, tokens_at

@@ -28,8 +28,8 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.tasks.task import make_task
-from diamond.runtime.weights.safetensors import read_tensors
+from diamond.runtime.base.weights.safetensors import read_tensors
+from diamond.runtime.core.tasks.task import make_task
 from tests.compiler.parallelism.test_pipeline_codecs import hold
 from tests.helpers.experts import EXPERT
 from tests.helpers.modules import Ladder, numbers_at, squares, staged_scheme

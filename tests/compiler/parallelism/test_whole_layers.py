@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers import columns, experts, pipelines, shards
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair

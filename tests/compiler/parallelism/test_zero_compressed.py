@@ -34,7 +34,7 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers import columns, experts, pipelines
 from tests.helpers.comparison import follow_copies, shadow
 from tests.helpers.conversion import Pair

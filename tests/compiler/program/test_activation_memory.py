@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import pytest
 
 import diamond
-from diamond.compiler.compat import count_scan_operands
+from diamond.compiler.backend.compat import count_scan_operands
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.estimation.estimates import add_activation_memory
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import pytest
 from jax._src import compiler
 
-from diamond.compiler.compat import make_mesh
+from diamond.compiler.backend.compat import make_mesh
 
 
 def in_a_loop(x):

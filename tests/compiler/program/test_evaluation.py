@@ -7,7 +7,7 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 
 BATCH = 8
 pytestmark = pytest.mark.filterwarnings("ignore:a population with", "ignore:D067")

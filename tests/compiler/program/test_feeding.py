@@ -10,8 +10,8 @@ from jax.sharding import Mesh, NamedSharding, PartitionSpec
 from diamond.compiler.program.batches import find_local_rows, put_global_array
 from diamond.dsl.vocabulary import Digits, Text
 from diamond.runtime.assembly.sources import open_data
-from diamond.runtime.data import LocalDataset
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.core.data import LocalDataset
+from diamond.runtime.core.data.options import ReadOptions
 
 
 class Elsewhere:

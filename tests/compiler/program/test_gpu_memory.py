@@ -4,7 +4,7 @@ import jax
 import jax.numpy as jnp
 import pytest
 
-from diamond.compiler.compat import count_scan_operands, make_abstract_mesh
+from diamond.compiler.backend.compat import count_scan_operands, make_abstract_mesh
 from diamond.compiler.parallelism.layers.expert_tiles import sort_by_expert
 from diamond.compiler.program.estimation.dataflow import build_graph
 from diamond.compiler.program.estimation.estimates import describe_device
@@ -12,7 +12,7 @@ from diamond.compiler.program.estimation.liveness import (
     count_device_bytes,
     estimate_peak_bytes,
 )
-from diamond.runtime.hub.graphs.operators.table import OPERATORS
+from diamond.runtime.extensions.external_models.graphs.operators.table import OPERATORS
 
 MATRIX = jax.ShapeDtypeStruct((256, 256), jnp.bfloat16)
 

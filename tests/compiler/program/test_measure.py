@@ -6,7 +6,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.compat import iter_equations
+from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.parallelism.layers import block_loop
 from diamond.compiler.parallelism.stages.stacked_blocks import drop_blocks
 from diamond.compiler.program.build import build_program
@@ -26,8 +26,8 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.tasks import built_in
-from diamond.runtime.tasks.user_code.user_parts import UserParts
+from diamond.runtime.core.tasks import built_in
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from tests.helpers import modules, own_blocks
 from tests.helpers.experts import EXPERT
 from tests.helpers.lengths import blocks_of

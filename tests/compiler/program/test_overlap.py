@@ -9,7 +9,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.compat import get_compiler_options
+from diamond.compiler.backend.compat import get_compiler_options
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.certificate.hlo import read_collectives
 from diamond.compiler.program.overlapped import OverlappedExecutables
@@ -31,7 +31,7 @@ from diamond.dsl.vocabulary import (
     Train,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.programs import checked, program_of
 from tests.helpers.comparison import follow
 from tests.helpers.conversion import Pair

@@ -7,7 +7,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.compat import dce_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.plan import TEMPORARIES
 from diamond.compiler.program.estimation.count_work import count_work
@@ -17,7 +17,7 @@ from diamond.compiler.program.estimation.estimates import (
 )
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.models.factored_logits import FactoredLogits
+from diamond.runtime.core.models.factored_logits import FactoredLogits
 
 PIPELINE = "mesh { stage = 2 }; parallelism { pipeline over stage }"
 

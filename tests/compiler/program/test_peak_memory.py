@@ -21,9 +21,9 @@ from diamond.compiler.program.peak_memory import estimate_peaks
 from diamond.compiler.step import lower
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Pipeline, Tensor
-from diamond.runtime import targets
+from diamond.runtime.base import targets
 from diamond.runtime.cli.commands.explain import explain
-from diamond.runtime.models import initial_noise
+from diamond.runtime.core.models import initial_noise
 from tests.helpers import compilers
 from tests.helpers.pipelines import piped, piped_program
 

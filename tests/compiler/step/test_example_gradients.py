@@ -7,7 +7,7 @@ import pytest
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms
 from scipy import stats
 
-from diamond.compiler.compat import iter_equations
+from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.step.privacy import secret_noise
 from diamond.compiler.step.privacy.example_gradients import sum_clipped_gradients
 

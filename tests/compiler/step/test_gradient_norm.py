@@ -21,9 +21,9 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.task import make_task
-from diamond.runtime.training.metrics import read_records
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.task import make_task
+from diamond.runtime.core.training.metrics import read_records
 from tests.helpers.shards import MODEL, Tokens, cut_scheme, tokens_at
 
 LOOSE = ("site", 2, {"consistency": Local(2, state="average")})

@@ -11,7 +11,7 @@ from flax import nnx
 
 import diamond
 from diamond import Axis, Mean, Parallel, Pipeline, Replicas, Tensor, Zero
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.modules import WIDTH, Ladder
 
 DATA = Replicas("data")

@@ -33,10 +33,12 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.checkpoints.store import CheckpointStore
-from diamond.runtime.tasks.task import make_task
-from diamond.runtime.tasks.user_code.pipeline_checks import find_unsupported_variable
-from diamond.runtime.training.distillation import make_distillation_task
+from diamond.runtime.core.checkpoints.store import CheckpointStore
+from diamond.runtime.core.tasks.task import make_task
+from diamond.runtime.core.tasks.user_code.pipeline_checks import (
+    find_unsupported_variable,
+)
+from diamond.runtime.core.training.distillation import make_distillation_task
 from tests.helpers.training_layers import (
     EXAMPLES,
     HIDDEN,

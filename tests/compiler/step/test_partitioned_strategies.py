@@ -12,10 +12,10 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.compiler.islands.island import Island
+from diamond.compiler.actors.island import Island
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.vocabulary import Expert, Local, Sequence, Shard, Tensor, Zero
-from tests.compiler.islands.test_island import STEPS, train_islands
+from tests.compiler.actors.test_island import STEPS, train_islands
 from tests.helpers.modules import (
     VOCAB,
     WIDTH,

@@ -10,8 +10,8 @@ from flax import nnx
 import diamond
 from diamond.compiler.step.task import EXAMPLE_INDICES, KEYS, NOISE_SCALES, WEIGHTS
 from diamond.runtime.devices import keep_precision
+from diamond.runtime.extensions.privacy.method import find_sampling
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.privacy.method import find_sampling
 from tests.helpers.comparison import follow_copies
 from tests.helpers.conversion import Pair
 from tests.helpers.private import open_draws, open_private, write_private

@@ -10,7 +10,7 @@ import diamond
 from diamond.compiler.program.estimation.estimates import add_activation_memory
 from diamond.compiler.step import accumulation, replica_gradient
 from diamond.dsl.load import load_text
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 
 SCHEME = """
 model transformer {{ layers = 1; width = 8; heads = 2; context = 6; {model} }}

@@ -24,7 +24,7 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
+from diamond.runtime.core.reference import ReferenceEngine
 
 MODEL = Transformer(layers=2, width=8, heads=2, context=8, positions="learned")
 BATCH = 16

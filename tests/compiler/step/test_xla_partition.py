@@ -15,7 +15,7 @@ from flax import nnx
 from jax.sharding import PartitionSpec
 
 import diamond
-from diamond.compiler.compat import make_mesh
+from diamond.compiler.backend.compat import make_mesh
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.plan.text import format_plan

@@ -10,7 +10,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 from diamond import exchange
-from diamond.compiler.compat import make_mesh
+from diamond.compiler.backend.compat import make_mesh
 from diamond.dsl.vocabulary import Int8, Nesterov, PowerSgd, TopK
 
 N = 2

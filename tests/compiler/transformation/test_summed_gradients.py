@@ -6,7 +6,7 @@ import pytest
 from jax.sharding import PartitionSpec as P
 
 import diamond
-from diamond.compiler.compat import make_mesh
+from diamond.compiler.backend.compat import make_mesh
 
 
 def test_gradients_that_are_summed_already_are_refused() -> None:

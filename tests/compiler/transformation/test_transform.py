@@ -7,7 +7,7 @@ import optax
 import pytest
 from jax.sharding import PartitionSpec
 
-from diamond.compiler.compat import make_mesh
+from diamond.compiler.backend.compat import make_mesh
 from diamond.dsl.vocabulary import Average, Cast, Int8, Nesterov, NoCompression
 from diamond.exchange import local, synchronous
 

@@ -10,7 +10,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.finding import LegalityError
 from diamond.dsl.load import load_source, load_stored
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.reference.timeline import make_replica_axes
+from diamond.runtime.core.reference.timeline import make_replica_axes
 from tests.dsl.diagnosing import diagnose
 
 BROKEN = Path(__file__).parents[2] / "broken"

@@ -15,13 +15,13 @@ from diamond.runtime.actors.replay import select_last_launch
 from diamond.runtime.actors.result import IslandCounts
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.cli.result import print_result
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.failures import RunError, SetupError
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.result import TrainingResult
+from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers.islands import Run, compile_scheme, simulate, write_scheme
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.threads import MortalThreads

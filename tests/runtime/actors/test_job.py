@@ -7,9 +7,9 @@ from diamond.compiler.step.state import State
 from diamond.dsl.load import load_text
 from diamond.runtime.actors.job import Job
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.failures import DataError
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.skipped_batches import NonFiniteError
 
 SCHEME = """
     model mlp { width = 4; layers = 1 }
@@ -23,9 +23,9 @@ SCHEME = """
 @pytest.fixture
 def open_job(tmp_path, monkeypatch):
     """Returns a function that opens the job as a new process would."""
-    monkeypatch.setattr("diamond.runtime.data.readers.arrays.MAX_EAGER_BYTES", 0)
-    monkeypatch.setattr("diamond.runtime.data.blocks.BLOCK_BYTES", 16)
-    monkeypatch.setattr("diamond.runtime.data.blocks.CACHE_BYTES", 0)
+    monkeypatch.setattr("diamond.runtime.core.data.readers.arrays.MAX_EAGER_BYTES", 0)
+    monkeypatch.setattr("diamond.runtime.core.data.blocks.BLOCK_BYTES", 16)
+    monkeypatch.setattr("diamond.runtime.core.data.blocks.CACHE_BYTES", 0)
     np.save(tmp_path / "x.npy", np.arange(1600, dtype=np.float32).reshape(400, 4))
     np.save(tmp_path / "y.npy", np.zeros((400, 1), np.float32))
     scheme, _ = load_text(SCHEME)

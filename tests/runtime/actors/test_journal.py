@@ -16,12 +16,12 @@ from diamond.runtime.actors.journal import (
     read_events,
 )
 from diamond.runtime.actors.loss_window import LOG_INTERVAL_STEPS
+from diamond.runtime.base.console.progress import NoProgress, ProgressLines
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.cli.commands.status import status
-from diamond.runtime.console.progress import NoProgress, ProgressLines
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.metrics import read_records
-from diamond.runtime.training.saving.run_directory import open_run
+from diamond.runtime.core.training.metrics import read_records
+from diamond.runtime.core.training.saving.run_directory import open_run
+from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers import stages
 from tests.helpers.islands import write_scheme
 
@@ -138,7 +138,9 @@ def test_status_has_the_step_that_is_not_yet_among_the_metrics(scheme, tmp_path)
 
 
 def test_a_pipeline_shows_each_loss_until_there_is_a_mean(tmp_path, monkeypatch):
-    monkeypatch.setattr("diamond.runtime.console.progress.LINE_INTERVAL_SECONDS", 0)
+    monkeypatch.setattr(
+        "diamond.runtime.base.console.progress.LINE_INTERVAL_SECONDS", 0
+    )
     hosted = find_hosted_pipeline(load_text(stages.write_scheme(tmp_path))[0])
     run, progress = RunDirectory(tmp_path), ProgressLines(shown := io.StringIO())
     with Journal(run, hosted.join_stages(), 8, progress, hosted=hosted) as journal:

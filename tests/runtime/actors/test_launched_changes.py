@@ -10,10 +10,10 @@ import pytest
 from diamond.compiler.step import spikes
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.legality.exchanges import sparse_updates
-from diamond.runtime.assembly.homes import open_to_read, to_run_path
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.assembly.run_storage import open_to_read, to_run_path
+from diamond.runtime.base.storage.run_layout import BRANCHED_AT, RunDirectory
+from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.failures import Failure, SetupError
-from diamond.runtime.storage.run_layout import BRANCHED_AT, RunDirectory
 from tests.helpers import islands, stages
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.resuming import (
@@ -24,7 +24,7 @@ from tests.helpers.resuming import (
     launch,
     run_on_mesh,
 )
-from tests.runtime.buckets.conftest import memory as memory
+from tests.runtime.extensions.buckets.conftest import memory as memory
 
 pytestmark = pytest.mark.usefixtures("fp64")
 LOCAL = "consistency = local(every = 2)"

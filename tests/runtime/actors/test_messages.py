@@ -18,8 +18,8 @@ from diamond.runtime.actors.messages import (
     encode_message,
     weigh_json,
 )
-from diamond.runtime.tables.rows.layout import MAX_CLASSES
-from diamond.runtime.tables.rows.stats import MAX_CODES
+from diamond.runtime.extensions.tables.rows.layout import MAX_CLASSES
+from diamond.runtime.extensions.tables.rows.stats import MAX_CODES
 
 
 class TooLargeError(Exception):

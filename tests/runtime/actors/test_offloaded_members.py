@@ -5,10 +5,10 @@ from functools import partial
 import jax
 import pytest
 
-from diamond.compiler.islands.collectives import loop_back
-from diamond.compiler.islands.island import Island
-from diamond.compiler.offload.turns import HOST, Turns
+from diamond.compiler.actors.collectives import loop_back
+from diamond.compiler.actors.island import Island
 from diamond.compiler.passes.count_memory import count_bytes
+from diamond.compiler.step.offload.turns import HOST, Turns
 from tests.helpers.islands import ADAM, compile_scheme, simulate, write_scheme
 from tests.helpers.islands import fp64 as fp64
 

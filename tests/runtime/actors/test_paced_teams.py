@@ -9,7 +9,7 @@ import numpy as np
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from diamond.compiler.islands.collectives import Contribution
+from diamond.compiler.actors.collectives import Contribution
 from diamond.compiler.step.task import SQUARED_NORM
 from diamond.runtime.actors.protocol import End, Measured, Ready
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
@@ -29,8 +29,8 @@ from diamond.runtime.actors.rounds.protocol import (
 )
 from diamond.runtime.actors.rounds.teams import Teams
 from diamond.runtime.actors.stages.mailbox import Mailbox
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.schedule import TrainingSchedule
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.schedule import TrainingSchedule
 
 STEPS, SAVE_EVERY = 11, 5
 

@@ -8,12 +8,12 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.collector import pause_collector
+from diamond.compiler.actors import split_jaxpr
+from diamond.compiler.actors.collectives import loop_back
+from diamond.compiler.actors.island import Island
+from diamond.compiler.actors.memory import count_least_bytes, estimate_replica
+from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.cost.memory import count_peak_bytes
-from diamond.compiler.islands import split_jaxpr
-from diamond.compiler.islands.collectives import loop_back
-from diamond.compiler.islands.island import Island
-from diamond.compiler.islands.memory import count_least_bytes, estimate_replica
 from diamond.compiler.step.state import State
 from diamond.dsl.load import load_text
 from diamond.runtime.actors.rounds.inbox import GroupChangedError
@@ -24,7 +24,7 @@ from diamond.runtime.actors.rounds.state_transfer import (
     import_shared_state,
 )
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.training.profiler import Profiler
+from diamond.runtime.core.training.profiler import Profiler
 from tests.helpers.live_arrays import watch_new_arrays
 
 SCHEME = """

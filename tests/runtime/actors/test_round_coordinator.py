@@ -12,7 +12,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from diamond.compiler.islands.collectives import Contribution
+from diamond.compiler.actors.collectives import Contribution
 from diamond.dsl.vocabulary import Train
 from diamond.runtime.actors.ledger import ShardLedger
 from diamond.runtime.actors.protocol import Ready
@@ -26,8 +26,8 @@ from diamond.runtime.actors.rounds.protocol import (
     encode_contributions,
 )
 from diamond.runtime.actors.rounds.teams import Teams
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.schedule import make_schedule
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.schedule import make_schedule
 
 LEG = 4
 STEPS = 40

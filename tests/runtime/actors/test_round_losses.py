@@ -7,8 +7,8 @@ from diamond.runtime.actors.coordination import STARTUP_GRACE_SECONDS
 from diamond.runtime.actors.protocol import Ready
 from diamond.runtime.actors.rounds import protocol
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.schedule import make_schedule
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.schedule import make_schedule
 
 
 class Rounds:

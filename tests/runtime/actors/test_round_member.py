@@ -9,7 +9,7 @@ import diamond
 from diamond.runtime.actors.rounds import replica
 from diamond.runtime.actors.rounds.member import RoundMember
 from diamond.runtime.actors.rounds.protocol import Rollback
-from diamond.runtime.training.profiler import Profiler
+from diamond.runtime.core.training.profiler import Profiler
 
 
 def test_a_state_is_freed_without_a_collection(monkeypatch):

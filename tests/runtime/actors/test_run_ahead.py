@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from diamond.compiler.islands.island import Island
+from diamond.compiler.actors.island import Island
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.replay import replay_compiled
 from diamond.runtime.actors.rounds.run_ahead import RunAhead

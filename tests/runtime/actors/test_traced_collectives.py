@@ -6,8 +6,8 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.islands.collectives import evaluate_collective
-from diamond.compiler.islands.island import Island
+from diamond.compiler.actors.collectives import evaluate_collective
+from diamond.compiler.actors.island import Island
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 from tests.helpers.islands import write_scheme

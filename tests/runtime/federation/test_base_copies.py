@@ -7,12 +7,12 @@ import sys
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_model.digests import BaseCopy, offer_base
 from diamond.runtime.federation.site.replicas import replica
 from diamond.runtime.federation.site.stages import stage as stage_site
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.model_folders import (
     CHAT_DATA,
     LLAMA,
@@ -67,7 +67,9 @@ def test_a_config_is_compared_by_its_meaning(tmp_path):
 
 def test_a_machine_without_the_extra_for_chats_is_told_so(tmp_path, monkeypatch):
     copy = open_copy(tmp_path)
-    monkeypatch.setitem(sys.modules, "diamond.runtime.hub.chats.dataset", None)
+    monkeypatch.setitem(
+        sys.modules, "diamond.runtime.extensions.external_models.chats.dataset", None
+    )
     copy.check_settings(has_data=False)
     with pytest.raises(DataError, match=r"`chats` needs .*: install it"):
         copy.check_settings()

@@ -8,14 +8,14 @@ from functools import partial
 import numpy as np
 import pytest
 
-from diamond.compiler.islands.island import Island
+from diamond.compiler.actors.island import Island
 from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.actors.rounds.coordinator import RoundCoordinator
 from diamond.runtime.actors.rounds.inbox import Inbox
 from diamond.runtime.actors.rounds.member import RoundMember
 from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.rounds.stragglers import StragglerPolicy
-from diamond.runtime.checkpoints import leaves
+from diamond.runtime.core.checkpoints import leaves
 from diamond.runtime.federation.site import join
 from tests.helpers.studies import PATIENCE, Consortium, kill, write_scheme
 

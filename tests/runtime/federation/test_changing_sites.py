@@ -8,7 +8,7 @@ import pytest
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.state.record import read_record
-from diamond.runtime.reports.run import report_run
+from diamond.runtime.tools.reports.run import report_run
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import (
     PATIENCE,

@@ -23,7 +23,7 @@ from diamond.runtime.actors.rounds.protocol import (
     Train,
 )
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.data.dataset import no_log
+from diamond.runtime.core.data.dataset import no_log
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation.disclosure.statement import (
     describe_run,

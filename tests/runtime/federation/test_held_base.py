@@ -16,16 +16,16 @@ import pytest
 from diamond.compiler.step.task import make_zeros
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import frozen, leaves, manifest
-from diamond.runtime.console import gauge
+from diamond.runtime.base.console import gauge
+from diamond.runtime.base.storage.run_layout import STAGE, RunDirectory
+from diamond.runtime.core.checkpoints import frozen, leaves, manifest
+from diamond.runtime.core.training.saving.run_store import open_store
+from diamond.runtime.extensions.external_models.pretrained import digests, slots
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_model.digests import BaseCopy
 from diamond.runtime.federation.copies.arrival import build_state
 from diamond.runtime.federation.copies.protocol import OfferCheckpoint
 from diamond.runtime.federation.state.site_store import SiteStore
-from diamond.runtime.hub.pretrained import digests, slots
-from diamond.runtime.storage.run_layout import STAGE, RunDirectory
-from diamond.runtime.training.saving.run_store import open_store
 from tests.helpers.model_folders import (
     damage_tensor,
     make_tensors,

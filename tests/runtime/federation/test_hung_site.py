@@ -4,7 +4,7 @@ import queue
 
 import pytest
 
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.failures import DeviceError
 from diamond.runtime.federation.site import join
 from tests.helpers.hubs import HELLO, TIMEOUT, serving

@@ -10,15 +10,15 @@ from scipy.stats import chisquare
 
 import diamond
 from diamond.dsl.vocabulary import Policy
+from diamond.runtime.base.storage.masks import read_masks
 from diamond.runtime.cli.commands.status import status
+from diamond.runtime.extensions.tables.scans import TableStats
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator import gateway
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.replicas.masks import totals
 from diamond.runtime.federation.replicas.pieces import Pieces
 from diamond.runtime.federation.site.replicas.masking import DescribingLink, MaskedLink
-from diamond.runtime.storage.masks import read_masks
-from diamond.runtime.tables.scans import TableStats
 from tests.helpers import passes
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.sent import read_json
@@ -32,8 +32,8 @@ from tests.helpers.studies import (
     write_table,
 )
 from tests.helpers.survival import make_trial
+from tests.runtime.extensions.statistics.test_served_sums import make_study
 from tests.runtime.federation.test_non_finite import spoil
-from tests.runtime.sums.test_served_sums import make_study
 
 pytestmark = pytest.mark.slow
 MASKED = "centralization = allreduce(masked = true)"
@@ -315,7 +315,7 @@ def test_cox_at_sites_of_two_devices_equals_the_unmasked_one(
                 path, part, "%.17g", ",", header="age,arm,days,died", comments=""
             )
     passes.train(tmp_path / "all", text, "plain")
-    monkeypatch.setattr("diamond.runtime.sums.passes.CHUNK_VALUES", 1)
+    monkeypatch.setattr("diamond.runtime.extensions.statistics.passes.CHUNK_VALUES", 1)
     study.train()
     plain = read_estimates(tmp_path / "all" / "plain")
     np.testing.assert_allclose(read_estimates(study.run_dir), plain, 0, 1e-10)

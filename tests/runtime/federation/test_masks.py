@@ -17,7 +17,11 @@ from diamond.runtime.actors.rounds.protocol import (
     ShareState,
     Train,
 )
-from diamond.runtime.data.sites.dataset import SiteCounts, SiteDataset
+from diamond.runtime.base.storage.masks import name_roster
+from diamond.runtime.core.data.sites.dataset import SiteCounts, SiteDataset
+from diamond.runtime.extensions.policy.enforcement import check_enforceable
+from diamond.runtime.extensions.tables.scans import to_scan
+from diamond.runtime.extensions.tables.sites import moments
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.messages.protocol import (
     Gathered,
@@ -36,10 +40,6 @@ from diamond.runtime.federation.site.replicas.masking import (
     MaskedLink,
     SiteMasks,
 )
-from diamond.runtime.policy.enforcement import check_enforceable
-from diamond.runtime.storage.masks import name_roster
-from diamond.runtime.tables.scans import to_scan
-from diamond.runtime.tables.sites import moments
 from tests.helpers.wire import deliver as deliver_to_site
 
 SCHEME = """mesh { site = 3 }

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from diamond.runtime.checkpoints.store import CheckpointStore
+from diamond.runtime.core.checkpoints.store import CheckpointStore
 from diamond.runtime.federation.state.site_store import HISTORY, is_untrained
 
 

@@ -6,13 +6,16 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary import Policy
+from diamond.runtime.extensions.external_models.imported.folder import (
+    digest_model,
+    list_model_files,
+)
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_model import model_transfer
 from diamond.runtime.federation.base_model.model_transfer import Fetcher, has_model
 from diamond.runtime.federation.messages.expectations import Expectations
 from diamond.runtime.federation.messages.protocol import PolicyError
 from diamond.runtime.federation.site import join
-from diamond.runtime.hub.imported.folder import digest_model, list_model_files
 from tests.helpers.imported import write_model
 from tests.helpers.sent import read_json
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme

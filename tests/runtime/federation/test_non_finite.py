@@ -6,7 +6,7 @@ import threading
 import numpy as np
 import pytest
 
-from diamond.runtime.data.sites.dataset import SiteDataset
+from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.replicas.transport import ReplicaTransport
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId

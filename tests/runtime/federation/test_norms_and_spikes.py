@@ -8,9 +8,9 @@ import pytest
 
 from diamond.compiler.step import spikes
 from diamond.dsl.vocabulary import Policy
+from diamond.runtime.core.training.metrics import iter_records
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.training.metrics import iter_records
 from tests.helpers import islands, stages, studies
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.resuming import launch, run_on_mesh

@@ -8,8 +8,8 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_stored
-from diamond.runtime.checkpoints.identity import describe_run
-from diamond.runtime.data.corpus.places import SourcePlaces
+from diamond.runtime.core.checkpoints.identity import describe_run
+from diamond.runtime.core.data.corpus.places import SourcePlaces
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.state.growth import check_changes
 from diamond.runtime.federation.state.record import read_record

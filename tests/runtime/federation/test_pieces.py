@@ -9,7 +9,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from diamond.compiler.islands.collectives import Contribution
+from diamond.compiler.actors.collectives import Contribution
 from diamond.runtime.actors.messages import encode_message
 from diamond.runtime.actors.rounds.protocol import (
     Instruction,

@@ -14,7 +14,11 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
 from diamond.runtime.actors.protocol import Ready
 from diamond.runtime.actors.rounds.protocol import Instruction, Train
+from diamond.runtime.base.system.stop_signals import raise_on_stop_signals
 from diamond.runtime.cli.commands.join import _load_served_scheme
+from diamond.runtime.extensions.privacy.ledger import Booking, edit_ledger, read_ledger
+from diamond.runtime.extensions.privacy.sampling import PrivateBatches
+from diamond.runtime.extensions.privacy.spare_steps import choose_served_checkpoint
 from diamond.runtime.failures import InvalidSchemeError, RunInterruptedError, SetupError
 from diamond.runtime.federation.coordinator import save_policy, transport
 from diamond.runtime.federation.messages.protocol import SiteDone
@@ -22,12 +26,8 @@ from diamond.runtime.federation.site.dry_run import dry_run_site
 from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.spec.check import check_site_scheme
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.privacy.ledger import Booking, edit_ledger, read_ledger
-from diamond.runtime.privacy.sampling import PrivateBatches
-from diamond.runtime.privacy.spare_steps import choose_served_checkpoint
-from diamond.runtime.reports.run import report_run
-from diamond.runtime.system.stop_signals import raise_on_stop_signals
+from diamond.runtime.tools.monitoring.status import read_status
+from diamond.runtime.tools.reports.run import report_run
 from tests.helpers.studies import PATIENCE, TABLE, Consortium, kill, write_scheme
 
 POLICY = load_text("policy { epsilon = 5; delta = 1e-4 }")[0].policy

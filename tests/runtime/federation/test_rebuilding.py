@@ -11,6 +11,15 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.metrics import MetricsLog
+from diamond.runtime.core.training.schedule import TrainingSchedule
+from diamond.runtime.extensions.external_models.pretrained.pins import (
+    read_pin,
+    write_pin,
+)
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.coordinator.rebuild import Answers, IncompleteError
@@ -21,7 +30,7 @@ from diamond.runtime.federation.messages.protocol import (
     PolicyError,
 )
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.server import Hub
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.state import record_backup
@@ -32,13 +41,7 @@ from diamond.runtime.federation.state.record import (
     read_record,
     read_site_file,
 )
-from diamond.runtime.hub.pretrained.pins import read_pin, write_pin
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.metrics import MetricsLog
-from diamond.runtime.training.schedule import TrainingSchedule
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import BOUND
 from tests.helpers.studies import (

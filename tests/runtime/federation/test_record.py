@@ -4,6 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.core.training.metrics import MetricsLog
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.rebuild import (
     Answers,
@@ -17,8 +19,6 @@ from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import FormerSettings, Record, read_record
 from diamond.runtime.federation.state.record_backup import parse_backup
 from diamond.runtime.federation.state.saved_work import Loss
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.training.metrics import MetricsLog
 from tests.helpers.checkpoint_ids import parse_ids
 from tests.runtime.federation.test_saved_work import (
     ANY_LOSS,

@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 
+from diamond.runtime.base.storage.event_log import iter_events
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.failures import RunInterruptedError, SetupError
 from diamond.runtime.federation.coordinator.save_policy import SavePolicy
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.state.record import read_record
-from diamond.runtime.storage.event_log import iter_events
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
 from tests.runtime.federation.stages.test_lost_disks import LORA, Group

@@ -14,6 +14,11 @@ from diamond.runtime.actors.rounds.protocol import (
     ShareState,
     Train,
 )
+from diamond.runtime.base.processes.frozen_check import MAX_DAMAGES
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.schedule import TrainingSchedule
+from diamond.runtime.core.training.skipped_batches import MAX_ROLLBACKS
 from diamond.runtime.federation.coordinator.replicas import (
     evaluations,
     masked_transport,
@@ -23,11 +28,6 @@ from diamond.runtime.federation.coordinator.transport import TransportSettings
 from diamond.runtime.federation.messages.protocol import SiteDone, SiteReady
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.state.record import Record
-from diamond.runtime.processes.frozen_check import MAX_DAMAGES
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.schedule import TrainingSchedule
-from diamond.runtime.training.skipped_batches import MAX_ROLLBACKS
 from tests.helpers.checkpoint_ids import parse_ids
 from tests.helpers.scripted_gateway import ScriptedGateway
 

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from diamond.runtime.actors.rounds.protocol import Instruction, Train
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints import CheckpointStore
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
@@ -20,7 +21,6 @@ from diamond.runtime.federation.site.replicas import duties as site_duties
 from diamond.runtime.federation.site.replicas.duties import SiteDuties
 from diamond.runtime.federation.state.record import SiteFile, read_site_file
 from diamond.runtime.federation.state.results import make_finish
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.checkpoint_ids import parse_ids
 from tests.runtime.federation.test_handover import KEYS
 

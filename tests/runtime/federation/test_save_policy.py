@@ -10,13 +10,13 @@ from diamond.dsl.vocabulary.evaluation import Best, Patience
 from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
 from diamond.runtime.actors.decisions import Due
 from diamond.runtime.actors.rounds.protocol import Instruction, Regroup, Train
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.federation.coordinator import save_policy
 from diamond.runtime.federation.coordinator.save_policy import SavePolicy
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.record import FormerSettings, Record
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.schedule import TrainingSchedule
 
 SAVES = {"saves": True}
 EVALUATES = {"evaluates": True}

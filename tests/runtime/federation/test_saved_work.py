@@ -7,6 +7,12 @@ from unittest import mock
 
 import pytest
 
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.sites import RECORD_FILE
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.metrics import MetricsLog
+from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.federation.coordinator.rebuild import Answers, catch_up
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import DAMAGED, Inventory, Offer
@@ -28,12 +34,6 @@ from diamond.runtime.federation.state.saved_work import (
     is_coordinator_behind,
 )
 from diamond.runtime.federation.state.timeline import MAX_STARTS
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import RECORD_FILE
-from diamond.runtime.storage.steps_at_risk import StepRange
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.metrics import MetricsLog
-from diamond.runtime.training.schedule import TrainingSchedule
 
 STAGES = [[0], [1]]
 ANY_LOSS = mock.Mock(covers=lambda *_, **__: True)

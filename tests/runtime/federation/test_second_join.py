@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.network.errors import RefusedError, UnreachableError
@@ -15,7 +16,6 @@ from diamond.runtime.federation.network.site import Connection, enroll
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.directory import follow_move
 from diamond.runtime.federation.state.record import SiteFile, read_site_file
-from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, serving
 from tests.helpers.studies import KilledError, Watcher, kill
 

@@ -9,7 +9,8 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.dsl.support import check_branch_support
 from diamond.runtime.actors.rounds import coordinator
-from diamond.runtime.checkpoints import orbax_writer
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints import orbax_writer
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.expectations import EXPECT_READY, shorten_saved
@@ -18,9 +19,8 @@ from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.state import branches
 from diamond.runtime.federation.state.record import Record, read_record
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.reports.run import report_run
-from diamond.runtime.storage.run_layout import RunDirectory
+from diamond.runtime.tools.monitoring.status import read_status
+from diamond.runtime.tools.reports.run import report_run
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill, write_scheme
 from tests.runtime.federation.stages.test_served_stages import open_replicas

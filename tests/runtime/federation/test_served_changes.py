@@ -17,8 +17,10 @@ from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.rounds import coordinator
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints.identity import describe_run
-from diamond.runtime.console.progress import NoProgress
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints.identity import describe_run
+from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.serving import choose_serving
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
@@ -29,8 +31,6 @@ from diamond.runtime.federation.site.state import JoinOptions, SiteState
 from diamond.runtime.federation.spec.summaries import summarize
 from diamond.runtime.federation.state.growth import check_changes, record_batch
 from diamond.runtime.federation.state.record import FormerSettings, Record, read_record
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.saving.run_directory import open_run
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.resuming import (
     COARSE,

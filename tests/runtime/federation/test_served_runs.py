@@ -13,7 +13,7 @@ import pytest
 from diamond.dsl.vocabulary import Int8, Policy
 from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.actors.rounds import coordinator
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.coordinator import questions
 from diamond.runtime.federation.coordinator.replicas.mean_log import MeanLog

@@ -6,15 +6,15 @@ from unittest import mock
 
 import pytest
 
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.sites import LIST_FILE
+from diamond.runtime.base.storage.steps_at_risk import StepRange
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator import rebuild, serve
 from diamond.runtime.federation.state import record_backup
 from diamond.runtime.federation.state.changes import RestartError
 from diamond.runtime.federation.state.record import Record, read_record
 from diamond.runtime.federation.state.saved_work import BehindError
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.storage.sites import LIST_FILE
-from diamond.runtime.storage.steps_at_risk import StepRange
 from tests.helpers.checkpoint_ids import parse_ids
 from tests.runtime.federation.test_rebuilding import RECORD, open_source
 

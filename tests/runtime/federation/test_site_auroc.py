@@ -5,8 +5,11 @@ import pytest
 from sklearn.metrics import roc_auc_score
 
 from diamond.dsl.vocabulary import BinaryCrossEntropy, CrossEntropy
+from diamond.runtime.core.training.evaluation.binned_auroc import (
+    BinnedAuroc,
+    report_auroc,
+)
 from diamond.runtime.failures import DataError
-from diamond.runtime.training.evaluation.binned_auroc import BinnedAuroc, report_auroc
 from tests.helpers.studies import TABLE, Consortium, write_scheme
 
 

@@ -5,14 +5,14 @@ from unittest import mock
 
 import pytest
 
-from diamond.runtime.checkpoints import CheckpointStore, manifest, orbax_writer
-from diamond.runtime.checkpoints.layout import MESH_FIELD, STRATEGY_PREFIX
+from diamond.runtime.base.storage.run_layout import STAGE, RunDirectory
+from diamond.runtime.core.checkpoints import CheckpointStore, manifest, orbax_writer
+from diamond.runtime.core.checkpoints.layout import MESH_FIELD, STRATEGY_PREFIX
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import DAMAGED
 from diamond.runtime.federation.site import failover
 from diamond.runtime.federation.state import site_store
-from diamond.runtime.storage.run_layout import STAGE, RunDirectory
 from tests.helpers.checkpoint_ids import parse_ids
 
 

@@ -7,13 +7,13 @@ import pytest
 import diamond
 from diamond.dsl.emit import emit_scheme
 from diamond.runtime.actors.rounds.protocol import Train
+from diamond.runtime.base.storage.event_log import iter_events
 from diamond.runtime.federation.coordinator.metrics_feed import MetricsFeed
 from diamond.runtime.federation.messages.protocol import PolicyError
 from diamond.runtime.federation.site import join, progress
 from diamond.runtime.federation.site.audit import summarize_audit
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.reports.run import report_run
-from diamond.runtime.storage.event_log import iter_events
+from diamond.runtime.tools.monitoring.status import read_status
+from diamond.runtime.tools.reports.run import report_run
 from tests.helpers.model_folders import write_chat_project
 from tests.helpers.studies import Consortium
 from tests.runtime.federation.test_guards import FIRST, MockCoordinator

@@ -11,14 +11,18 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    from_hugging_face,
+)
+from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
+    describe_pretrained,
+)
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
-from diamond.runtime.hub.pretrained.pretrained_files import describe_pretrained
 from diamond.runtime.inference import export, sample
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 from tests.helpers.model_folders import WORDS, make_tokenizer, write_folder
 
 TOOLS = "additional_chat_templates/tools.jinja"

@@ -12,14 +12,16 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.dsl.vocabulary.hub.hugging_face import parse_settings
+from diamond.dsl.vocabulary.external_models.hugging_face import parse_settings
+from diamond.runtime.base.weights.safetensors import read_tensors
+from diamond.runtime.extensions.external_models.chats.template import ChatTemplate
+from diamond.runtime.extensions.external_models.pretrained.hugging_face_params import (
+    map_params,
+)
 from diamond.runtime.failures import InvalidSchemeError, SetupError
-from diamond.runtime.hub.chats.template import ChatTemplate
-from diamond.runtime.hub.pretrained.hugging_face_params import map_params
 from diamond.runtime.inference import export
 from diamond.runtime.inference.export_gguf import write_gguf_adapter
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
-from diamond.runtime.weights.safetensors import read_tensors
 from tests.helpers.chats import make_turns
 from tests.helpers.model_folders import GPT2, LLAMA, write_chat_project
 

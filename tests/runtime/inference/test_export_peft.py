@@ -8,12 +8,12 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.hub.imported.importing import import_folder
+from diamond.runtime.base.weights.safetensors import read_index
+from diamond.runtime.extensions.external_models.imported.importing import import_folder
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.trained_run import build_model, read_run
-from diamond.runtime.weights.safetensors import read_index
 from tests.helpers.model_folders import WORDS, make_tokenizer
-from tests.runtime.hub.families import save_family
+from tests.runtime.extensions.external_models.families import save_family
 
 torch = pytest.importorskip("torch", reason="needs torch")
 hf = pytest.importorskip("transformers", reason="needs transformers")

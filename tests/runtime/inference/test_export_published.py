@@ -11,17 +11,24 @@ import pytest
 
 from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.dsl.load import load_text
+from diamond.runtime.base.weights.safetensors import read_index, read_tensors
+from diamond.runtime.extensions.external_models.graphs.graph import TensorSpec
+from diamond.runtime.extensions.external_models.graphs.graph_file import format_model
+from diamond.runtime.extensions.external_models.imported.download import (
+    open_weights,
+    write_weights,
+)
+from diamond.runtime.extensions.external_models.imported.layout import (
+    Layout,
+    Part,
+    Recipe,
+)
+from diamond.runtime.extensions.external_models.imported.open import read_graph
 from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
-from diamond.runtime.hub.graphs.graph import TensorSpec
-from diamond.runtime.hub.graphs.graph_file import format_model
-from diamond.runtime.hub.imported.download import open_weights, write_weights
-from diamond.runtime.hub.imported.layout import Layout, Part, Recipe
-from diamond.runtime.hub.imported.open import read_graph
 from diamond.runtime.inference import export, export_torch
 from diamond.runtime.inference.merging import convert_weights
 from diamond.runtime.inference.original_base import restore_original_base
 from diamond.runtime.inference.trained_run import TrainedRun
-from diamond.runtime.weights.safetensors import read_index, read_tensors
 from tests.helpers.imported import write_model, write_shards
 
 BF16 = ml_dtypes.bfloat16

@@ -5,8 +5,8 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.base.weights.safetensors import read_tensors
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.weights.safetensors import read_tensors
 
 pytestmark = pytest.mark.slow
 IMAGES = np.random.default_rng(0).random((3, 8, 8, 1), "float32")

@@ -7,9 +7,9 @@ from flax.nnx.traversals import unflatten_mapping
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.core.models import functionalize, make_module_factory
 from diamond.runtime.inference.decoders import CachedDecoder, Sampling, sample_tokens
 from diamond.runtime.inference.trained_run import build_model, read_run
-from diamond.runtime.models import functionalize, make_module_factory
 from tests.helpers.islands import fp64 as fp64
 
 SCHEME = """

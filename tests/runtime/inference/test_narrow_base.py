@@ -9,15 +9,15 @@ import pytest
 import diamond
 from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.dsl.load import load_text
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.base.weights.safetensors import read_metadata, read_tensors
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.models import layers
+from diamond.runtime.core.models.frozen_base import pack_base
 from diamond.runtime.devices import keep_precision
 from diamond.runtime.failures import RunError
 from diamond.runtime.inference import decoders, placement
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.trained_run import build_model, read_run
-from diamond.runtime.models import layers
-from diamond.runtime.models.frozen_base import pack_base
-from diamond.runtime.weights.safetensors import read_metadata, read_tensors
 from tests.helpers.deep_graphs import make_model, write_deep_model
 
 LM = """model transformer {

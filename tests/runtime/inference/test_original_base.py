@@ -13,13 +13,15 @@ import diamond
 from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.base.weights.safetensors import read_tensors
 from diamond.runtime.cli.next_steps import describe_next_steps
+from diamond.runtime.extensions.external_models.pretrained.rounding import (
+    TuningDetector,
+)
 from diamond.runtime.failures import DataError, SetupError
-from diamond.runtime.hub.pretrained.rounding import TuningDetector
 from diamond.runtime.inference import export_target
 from diamond.runtime.inference.export import export_weights
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.weights.safetensors import read_tensors
 from tests.helpers.model_folders import damage_tensor, write_chat_project
 
 UP = "model.layers.1.mlp.up_proj"

@@ -5,8 +5,8 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.runtime.core.models import functionalize, make_module_factory
 from diamond.runtime.inference import decoders
-from diamond.runtime.models import functionalize, make_module_factory
 
 PROMPT = [1, 7, 3]
 SETTINGS = {

@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.runtime.checkpoints import CheckpointStore
-from diamond.runtime.checkpoints.identity import describe_run
-from diamond.runtime.console import gauge
+from diamond.runtime.base.console import gauge
+from diamond.runtime.base.weights.safetensors import read_tensors
+from diamond.runtime.core.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints.identity import describe_run
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.inference import export_target
 from diamond.runtime.inference.export import export_weights
-from diamond.runtime.weights.safetensors import read_tensors
 
 SHAPE, NUM_LAYERS = (701, 601), 12
 

@@ -11,9 +11,9 @@ import pytest
 from flax import nnx
 
 import diamond
+from diamond.runtime.core.tasks.user_code.model_inputs import describe_call
 from diamond.runtime.failures import DataError
 from diamond.runtime.inference import prediction_files, tree_inputs
-from diamond.runtime.tasks.user_code.model_inputs import describe_call
 
 A, B = np.arange(6.0).reshape(3, 2), np.array([True, False, True])
 

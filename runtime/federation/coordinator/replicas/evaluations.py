@@ -7,9 +7,9 @@ report at different times, and one may be lost before it has reported.
 from collections.abc import Iterable, Iterator
 
 from diamond.runtime.actors.protocol import Measured
+from diamond.runtime.core.training.evaluation.site_metrics import Sums, average_sums
 from diamond.runtime.federation.messages.protocol import MetricSums
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
-from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
 
 
 class OpenEvaluations:

@@ -8,8 +8,11 @@ A pipeline's model is collected by `coordinator/stages/final_model.py`.
 
 from diamond.dsl.vocabulary.queries.members import count_witnesses
 from diamond.runtime.actors.rounds.witnesses import take_medians
-from diamond.runtime.checkpoints import leaves
-from diamond.runtime.data.sites.doubts import DOUBTS
+from diamond.runtime.base.storage.run_layout import (
+    RunDirectory,
+)
+from diamond.runtime.core.checkpoints import leaves
+from diamond.runtime.core.data.sites.doubts import DOUBTS
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.disclosure.statement import (
     list_disclosures,
@@ -18,9 +21,6 @@ from diamond.runtime.federation.disclosure.statement import (
 from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.spec.run_spec import count_bytes
-from diamond.runtime.storage.run_layout import (
-    RunDirectory,
-)
 
 
 def hand_over_replica(spec: ReplicaSpec, handover: Handover, run: RunDirectory) -> None:

@@ -10,11 +10,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from diamond.compiler.islands.collectives import Contribution
+from diamond.compiler.actors.collectives import Contribution
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Measured
 from diamond.runtime.actors.rounds.protocol import Done, Instruct, Instruction
-from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data.python.user_datasets import count_held_out
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.evaluation.site_metrics import Sums, average_sums
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.coordinator.replicas.transport import (
     Replica,
@@ -33,9 +36,6 @@ from diamond.runtime.federation.replicas.masks.numbers import NUM_LIMBS, decode_
 from diamond.runtime.federation.replicas.masks.tags import TAG_LIMBS
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.state.record_backup import BackupSource
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.evaluation.site_metrics import Sums, average_sums
 
 
 class MaskedExpectations(RoundExpectations):

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from diamond.compiler.islands.island import Group
+from diamond.compiler.actors.island import Group
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.federation.messages.checkpoint_id import (

@@ -14,6 +14,8 @@ from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.actors.rounds.protocol import Instruction
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.training.controller import RunController
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.coordinator.replicas.evaluations import OpenEvaluations
 from diamond.runtime.federation.coordinator.replicas.mean_log import MeanLog, Position
@@ -37,8 +39,6 @@ from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.spec.robust import describe_few_holders
 from diamond.runtime.federation.state.record_backup import BackupSource
 from diamond.runtime.federation.state.saved_work import Loss
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.controller import RunController
 
 
 @dataclass

@@ -2,7 +2,7 @@
 
 The coordinator of a pipeline may lack those weights. Each site therefore reports the
 digests of its stage when it is ready. They have to equal those of all other holders of
-a parameter, and are added to the run's pin (`hub/pretrained/pins.py`).
+a parameter, and are added to the run's pin (`external_models/pretrained/pins.py`).
 
 Most parameters have only one holder. So until the first checkpoint, a site also reports
 its *spare* weights, those of other stages that its files happen to have.
@@ -10,9 +10,12 @@ its *spare* weights, those of other stages that its files happen to have.
 
 from collections.abc import Iterable, Mapping
 
+from diamond.runtime.extensions.external_models.pretrained.pins import (
+    read_pin,
+    write_pin,
+)
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.hub.pretrained.pins import read_pin, write_pin
 
 
 def pin_stage(

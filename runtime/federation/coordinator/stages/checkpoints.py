@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.expectations import shorten_saved
@@ -18,7 +19,6 @@ from diamond.runtime.federation.messages.site_connection import (
 )
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.saved_work import Loss
-from diamond.runtime.system.notes import as_warning
 
 
 class StartChoice(NamedTuple):

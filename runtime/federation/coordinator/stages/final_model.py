@@ -13,7 +13,10 @@ from functools import cache, partial
 
 from diamond.runtime.actors.messages import Array
 from diamond.runtime.actors.rounds.witnesses import take_means
-from diamond.runtime.console.gauge import Gauge
+from diamond.runtime.base.console.gauge import Gauge
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.failures import RunError, wrap_os_errors
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.coordinator.stages.last_copy import copy_last_step
@@ -28,9 +31,6 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages.adapters import shares_adapters
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
-from diamond.runtime.storage import files
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system.notes import as_warning
 
 
 def hand_over_stages(spec: PipelineSpec, handover: Handover, run: RunDirectory) -> None:

@@ -20,7 +20,7 @@ from diamond.runtime.federation.messages.expectations import Expected, accept_an
 from diamond.runtime.federation.messages.protocol import FAILURES, StepTimes
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.network.hub import Hub
+from diamond.runtime.federation.network.server import Hub
 
 # The bounds keep every product and ratio of a site's figures finite.
 MIN_FIGURE = 1e-15

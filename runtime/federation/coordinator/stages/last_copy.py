@@ -7,11 +7,11 @@ round back to the last copy that was made during training.
 
 import time
 
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.federation.coordinator.handover import Handover
 from diamond.runtime.federation.copies import protocol as wire
 from diamond.runtime.federation.copies.collector import CopyCollector
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.system.notes import as_warning
 
 
 def copy_last_step(spec: PipelineSpec, handover: Handover) -> None:

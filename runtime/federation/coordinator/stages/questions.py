@@ -11,12 +11,12 @@ from typing import Any
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.actors.coordination import STARTUP_GRACE_SECONDS
+from diamond.runtime.base.storage.sites import FIRST_STEP
 from diamond.runtime.federation.coordinator.questions import Questions
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages import batches
 from diamond.runtime.federation.stages.batches import DataDescription
 from diamond.runtime.federation.state import changes
-from diamond.runtime.storage.sites import FIRST_STEP
 
 
 class StageQuestions(Questions):

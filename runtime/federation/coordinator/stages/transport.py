@@ -22,6 +22,8 @@ from typing import Any
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.protocol import End, Measured, Saved
 from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.training.controller import RunController
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.federation.coordinator.gateway import SiteGateway
 from diamond.runtime.federation.coordinator.save_policy import find_first_save
@@ -50,8 +52,6 @@ from diamond.runtime.federation.network.site import MAX_RETRY_SECONDS
 from diamond.runtime.federation.stages.message_schedule import Allowance
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.record_backup import OWN_BACKUP_FILE, BackupSource
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.controller import RunController
 
 # Beside the messages of two steps and the batches of a round, a site's queue may hold
 # this many other messages.

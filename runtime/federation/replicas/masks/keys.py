@@ -30,6 +30,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from diamond.compiler.exchange.payloads.limbs import LIMB_MASK, carry
 from diamond.runtime.actors.messages import Array
+from diamond.runtime.base.storage.masks import name_roster
 from diamond.runtime.federation.messages.protocol import PolicyError, refuse, require
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.replicas.masks.numbers import split_limbs
@@ -39,7 +40,6 @@ from diamond.runtime.federation.replicas.masks.tags import (
     compute_tag,
     draw_weights,
 )
-from diamond.runtime.storage.masks import name_roster
 
 Offer = list[str]
 SEAL_WORDS = 8  # A site's seal has this many words of 32 bits.

@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 
 from diamond.runtime.actors.messages import Array
+from diamond.runtime.extensions.tables.scans import to_scan
+from diamond.runtime.extensions.tables.sites.moments import list_rough
 from diamond.runtime.federation.messages.expectations import Expected
 from diamond.runtime.federation.messages.protocol import (
     MOMENTS,
@@ -27,8 +29,6 @@ from diamond.runtime.federation.replicas.masks.keys import SEAL_WORDS, is_offer
 from diamond.runtime.federation.replicas.masks.numbers import NUM_LIMBS
 from diamond.runtime.federation.replicas.masks.tags import TAG_LIMBS
 from diamond.runtime.federation.state.changes import RestartError
-from diamond.runtime.tables.scans import to_scan
-from diamond.runtime.tables.sites.moments import list_rough
 
 QUESTIONS = ROSTER, SEALS, MOMENTS
 EXPECT_KEYS = Expected(Keys.kind, {"offer": is_offer})

@@ -19,17 +19,17 @@ from dataclasses import replace
 
 import numpy as np
 
-from diamond.compiler.islands.collectives import Contribution, loop_back
-from diamond.compiler.islands.island import Group
-from diamond.compiler.islands.server import set_schedule_step
+from diamond.compiler.actors.collectives import Contribution, loop_back
+from diamond.compiler.actors.island import Group
+from diamond.compiler.actors.server import set_schedule_step
 from diamond.compiler.step.state import State
 from diamond.runtime.actors.check import find_group_problem
 from diamond.runtime.actors.messages import Array, Message
 from diamond.runtime.actors.rounds.protocol import Train
 from diamond.runtime.actors.rounds.state_transfer import replace_arrays
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.checkpoints import leaves
-from diamond.runtime.data import Batch
+from diamond.runtime.core.checkpoints import leaves
+from diamond.runtime.core.data import Batch
 from diamond.runtime.federation.messages.checkpoint_id import (
     INITIAL_STATE,
     CheckpointId,

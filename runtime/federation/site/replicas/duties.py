@@ -20,26 +20,26 @@ from diamond.runtime.actors.protocol import Saved
 from diamond.runtime.actors.rounds.duties import ReplicaDuties
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.rounds.state_transfer import import_replica, replace_arrays
-from diamond.runtime.checkpoints import leaves
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.data import Batch, Dataset
-from diamond.runtime.data.array_dataset import find_rationed
-from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.federation.messages.protocol import MetricSums, require
-from diamond.runtime.federation.replicas.drift import compares_replicas, sketch_replica
-from diamond.runtime.federation.replicas.model_store import ModelStore
-from diamond.runtime.federation.replicas.spec import ReplicaSpec
-from diamond.runtime.federation.site.replicas.catch_up import IdleState
-from diamond.runtime.privacy.metrics import add_noise, measure_units
-from diamond.runtime.privacy.sampling import PrivateBatches
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.training.evaluation.site_metrics import (
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.checkpoints import leaves
+from diamond.runtime.core.data import Batch, Dataset
+from diamond.runtime.core.data.array_dataset import find_rationed
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.training.evaluation.site_metrics import (
     Sums,
     average_sums,
     make_site_measure,
     measure_rows,
 )
-from diamond.runtime.training.metrics import Metrics, format_metrics
+from diamond.runtime.core.training.metrics import Metrics, format_metrics
+from diamond.runtime.extensions.privacy.metrics import add_noise, measure_units
+from diamond.runtime.extensions.privacy.sampling import PrivateBatches
+from diamond.runtime.federation.messages.protocol import MetricSums, require
+from diamond.runtime.federation.replicas.drift import compares_replicas, sketch_replica
+from diamond.runtime.federation.replicas.model_store import ModelStore
+from diamond.runtime.federation.replicas.spec import ReplicaSpec
+from diamond.runtime.federation.site.replicas.catch_up import IdleState
 
 # A site warns if `max_loss` cuts more than this share of its held-out losses.
 MAX_CUT_SHARE = 0.05

@@ -13,6 +13,7 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.failures import InvalidSchemeError, RunError
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
@@ -23,7 +24,6 @@ from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.spec.inputs import encode_inputs, name_inputs
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.state.results import get_model_step, is_sound
-from diamond.runtime.system.notes import as_warning
 
 
 def offer_model(

@@ -12,11 +12,11 @@ from diamond.runtime.actors.job import NonFiniteLossError
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.actors.rounds.protocol import AdoptState, Instruction, Train
+from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.federation.messages.expectations import check_finite
 from diamond.runtime.federation.messages.protocol import require
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.site.guard import GuardedLink
-from diamond.runtime.training.skipped_batches import NonFiniteError
 
 
 class ReplicaGuard(GuardedLink[ReplicaSpec]):

@@ -25,10 +25,16 @@ from diamond.runtime.actors.protocol import End, NonFinite, Saved
 from diamond.runtime.actors.rounds import protocol as rounds
 from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.data.python.user_datasets import count_held_out
-from diamond.runtime.data.sites.dataset import SiteDataset
-from diamond.runtime.data.sites.doubts import DOUBTS, MAX_DOUBTS
-from diamond.runtime.data.sites.flow import FLOW
+from diamond.runtime.base.storage.masks import read_masks
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data.python.user_datasets import count_held_out
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.data.sites.doubts import DOUBTS, MAX_DOUBTS
+from diamond.runtime.core.data.sites.flow import FLOW
+from diamond.runtime.extensions.privacy.promise import withholds_metrics
+from diamond.runtime.extensions.tables.scans import check_scan, compare_layouts, to_scan
+from diamond.runtime.extensions.tables.sites import moments
+from diamond.runtime.extensions.tables.wildcards import select_columns
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.protocol import PolicyError, refuse, require
 from diamond.runtime.federation.network.errors import clean_text
@@ -44,12 +50,6 @@ from diamond.runtime.federation.replicas.masks.totals import parse_words
 from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.site.guard import receive_answer
-from diamond.runtime.privacy.promise import withholds_metrics
-from diamond.runtime.storage.masks import read_masks
-from diamond.runtime.system.notes import as_warning
-from diamond.runtime.tables.scans import check_scan, compare_layouts, to_scan
-from diamond.runtime.tables.sites import moments
-from diamond.runtime.tables.wildcards import select_columns
 
 # This is how a Contribute message describes an all-reduce that sums, the only
 # collective in which masks cancel.

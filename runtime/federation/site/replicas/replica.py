@@ -18,7 +18,10 @@ from diamond.runtime.actors.rounds.member import RoundMember
 from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.assembly.methods import open_batches
-from diamond.runtime.data.old_formats import Rules
+from diamond.runtime.base.storage.masks import mark_masked
+from diamond.runtime.core.data.old_formats import Rules
+from diamond.runtime.extensions.policy import describe_statistics
+from diamond.runtime.extensions.privacy.promise import keeps_evaluations
 from diamond.runtime.failures import (
     explain_out_of_memory,
 )
@@ -41,9 +44,6 @@ from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.spec.named_device import warn_at_site
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.state.results import get_model_step
-from diamond.runtime.policy import describe_statistics
-from diamond.runtime.privacy.promise import keeps_evaluations
-from diamond.runtime.storage.masks import mark_masked
 
 
 @dataclass

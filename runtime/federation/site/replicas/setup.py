@@ -15,16 +15,24 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.hub.imported import get_folder
+from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.preflight import preflight
-from diamond.runtime.data import Dataset
-from diamond.runtime.data.dataset import GatherResults, LogFn, gather_locally, no_log
-from diamond.runtime.data.old_formats import CURRENT, Rules
-from diamond.runtime.data.sites.encodings import has_scans
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.dataset import (
+    GatherResults,
+    LogFn,
+    gather_locally,
+    no_log,
+)
+from diamond.runtime.core.data.old_formats import CURRENT, Rules
+from diamond.runtime.core.data.sites.encodings import has_scans
+from diamond.runtime.extensions.policy.daily_limit import check_run
+from diamond.runtime.extensions.policy.enforcement import limit_passes
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.disclosure.statement import Preview
 from diamond.runtime.federation.messages import protocol
@@ -33,9 +41,6 @@ from diamond.runtime.federation.network.errors import clean_text
 from diamond.runtime.federation.replicas.spec import ReplicaSpec, plan_replicas
 from diamond.runtime.federation.site.guard import receive_answer
 from diamond.runtime.federation.spec import summaries
-from diamond.runtime.policy.daily_limit import check_run
-from diamond.runtime.policy.enforcement import limit_passes
-from diamond.runtime.system.notes import as_warning
 
 
 @dataclass(frozen=True)

@@ -22,11 +22,12 @@ from diamond.runtime.actors.rounds.protocol import Instruction
 from diamond.runtime.actors.stages.duties import StageDuties
 from diamond.runtime.actors.stages.evaluation import evaluate_stage
 from diamond.runtime.actors.stages.mailbox import Mailbox
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.data import Batch
-from diamond.runtime.data.compact import pack_batch, unpack_batch
-from diamond.runtime.data.dataset import make_batch_shapes
-from diamond.runtime.data.python.user_datasets import count_held_out
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.system.background import run_in_background
+from diamond.runtime.core.data import Batch
+from diamond.runtime.core.data.compact import pack_batch, unpack_batch
+from diamond.runtime.core.data.dataset import make_batch_shapes
+from diamond.runtime.core.data.python.user_datasets import count_held_out
 from diamond.runtime.federation.generation.protocol import Decode, Pause, Resume
 from diamond.runtime.federation.generation.responder import Responder
 from diamond.runtime.federation.messages.protocol import refuse
@@ -37,7 +38,6 @@ from diamond.runtime.federation.stages.message_schedule import (
 )
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.site_store import SiteStore
-from diamond.runtime.system.background import run_in_background
 
 # In one step, a reader sends two batches ahead, or as many as have this size. A whole
 # round's would hold up its next activations. With two, only a replica that is more than

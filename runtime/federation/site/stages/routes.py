@@ -19,6 +19,8 @@ from typing import Any
 from diamond.runtime.actors.messages import Layouts, Message, is_count, to_typed
 from diamond.runtime.actors.rounds.direct import DirectLink
 from diamond.runtime.actors.rounds.protocol import StageMessage, Train
+from diamond.runtime.base.system.background import repeat_in_background
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.failures import Failure, SetupError
 from diamond.runtime.federation.disclosure.stages import DIRECT
 from diamond.runtime.federation.messages import protocol
@@ -29,8 +31,6 @@ from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.stages import neighbors
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.system.background import repeat_in_background
-from diamond.runtime.system.notes import as_warning
 
 START_SECONDS = 3.0  # A start waits this long for its streams, and then uses the relay.
 WATCH_SECONDS = 0.25  # This is the time between two looks at the streams.

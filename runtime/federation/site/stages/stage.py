@@ -18,8 +18,11 @@ from diamond.runtime.actors.rounds.protocol import Rollback
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.actors.stages.member import make_stage_member, warm_up_stage
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.data.old_formats import Rules
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.base.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES, STAGE
+from diamond.runtime.base.storage.sites import FIRST_STEP
+from diamond.runtime.core.data.old_formats import Rules
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.training.metrics import format_metrics
 from diamond.runtime.failures import explain_out_of_memory
 from diamond.runtime.federation.base_model.model_transfer import Fetcher
 from diamond.runtime.federation.copies.adapters import AdapterStore
@@ -55,9 +58,6 @@ from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.spec import PipelineSpec, plan_stages
 from diamond.runtime.federation.state.results import get_model_step, is_sound
 from diamond.runtime.federation.state.site_store import SiteStore
-from diamond.runtime.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES, STAGE
-from diamond.runtime.storage.sites import FIRST_STEP
-from diamond.runtime.training.metrics import format_metrics
 
 
 def _open_spec(

@@ -11,15 +11,15 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.islands.stages.program import StageProgram
-from diamond.compiler.offload.turns import DEVICE, move
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.compiler.step.offload.turns import DEVICE, move
 from diamond.compiler.step.state import State
-from diamond.runtime.console.progress import Progress
-from diamond.runtime.data import Batch
+from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.system.memory import find_host_memory
+from diamond.runtime.core.data import Batch
 from diamond.runtime.devices import limit_kept_memory
 from diamond.runtime.failures import explain_out_of_memory, wrap_value_errors
-from diamond.runtime.system.memory import find_host_memory
 
 # XLA's pool of pinned memory grows by doubling, and cannot be swapped out. So waiting
 # microbatches are pinned only up to this share of the host's memory.

@@ -4,12 +4,12 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.compiler.backend.random_bits import fold_in, make_key, uniform
 from diamond.compiler.exchange.payloads.low_rank import (
     gram_schmidt,
     matmul,
     sample_matrix,
 )
-from diamond.compiler.random_bits import fold_in, make_key, uniform
 
 TALL = np.random.default_rng(0).standard_normal((9, 4), np.float32)
 

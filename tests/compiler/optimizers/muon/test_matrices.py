@@ -9,7 +9,7 @@ from flax import nnx
 import diamond
 from diamond.compiler.optimizers.muon.matrices import describe_muon, find_matrix
 from diamond.dsl.load import load_text
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.tasks.task import make_task
 
 MUON = "train { optimizer = muon(lr = 0.02); steps = 2 }\n"
 TRANSFORMER = """

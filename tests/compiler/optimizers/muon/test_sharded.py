@@ -23,8 +23,8 @@ from diamond.dsl.vocabulary import (
     Tensor,
     Zero,
 )
-from diamond.runtime.reference import ReferenceEngine
-from diamond.runtime.tasks.task import make_task
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers import islands, modules
 from tests.helpers.experts import EXPERT
 from tests.helpers.shards import MODEL, Tokens, cut_scheme, tokens_at

@@ -6,18 +6,18 @@ import optax
 import pytest
 from flax import nnx
 
-from diamond.compiler.collector import pause_collector
-from diamond.compiler.islands.collectives import loop_back
-from diamond.compiler.islands.stages.estimates import estimate_stages
-from diamond.compiler.offload.turns import HOST
+from diamond.compiler.actors.collectives import loop_back
+from diamond.compiler.actors.stages.estimates import estimate_stages
+from diamond.compiler.backend.collector import pause_collector
+from diamond.compiler.step.offload.turns import HOST
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.step import StageStepper
 from diamond.runtime.assembly.session import open_joined_session
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from diamond.runtime.failures import InvalidSchemeError
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.tasks.user_code.user_parts import UserParts
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.live_arrays import watch_new_arrays
 from tests.helpers.stages import compile_stages, simulate, write_scheme

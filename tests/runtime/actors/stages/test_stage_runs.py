@@ -7,9 +7,9 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.training.saving.saved_weights import read_weights
 from diamond.runtime.failures import RunError
-from diamond.runtime.training.saving.saved_weights import read_weights
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import BOUND, assert_same_bits, simulate, write_scheme
 

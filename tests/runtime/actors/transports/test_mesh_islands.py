@@ -11,7 +11,7 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.core.checkpoints import CheckpointReader
 from tests.helpers.launching import is_there, launch, scheme_in
 from tests.helpers.transports import TIMEOUT, list_processes, wait_until
 

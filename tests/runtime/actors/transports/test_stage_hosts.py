@@ -11,10 +11,10 @@ from click.testing import CliRunner
 from diamond.runtime.actors.journal import read_events
 from diamond.runtime.actors.messages import Message, encode_message
 from diamond.runtime.actors.transports.interface import ListenerTransport
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.cli.commands.launch import launch as command
+from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.failures import SetupError
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.launching import is_there, launch, same_bits
 from tests.helpers.stages import simulate, write_scheme

@@ -13,6 +13,8 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.session import open_joined_session
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.models.mixture import lift_capacity
 from diamond.runtime.federation.generation import relay
 from diamond.runtime.federation.generation.protocol import (
     Decode,
@@ -28,8 +30,6 @@ from diamond.runtime.federation.generation.stages import (
 )
 from diamond.runtime.federation.messages.protocol import PolicyError
 from diamond.runtime.inference import decoders
-from diamond.runtime.models.mixture import lift_capacity
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.causal_graphs import write_causal_project
 from tests.helpers.stages import write_scheme
 

@@ -10,7 +10,8 @@ from functools import partial
 import pytest
 
 import diamond
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.base.storage.run_layout import format_step_name
+from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.coordinator import serve
 from diamond.runtime.federation.generation.relay import TextRelay
@@ -18,8 +19,7 @@ from diamond.runtime.federation.generation.responder import Responder
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.inference import placement, served
 from diamond.runtime.inference.sample import sample_text
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.storage.run_layout import format_step_name
+from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers.causal_graphs import write_causal_project
 from tests.helpers.chats import make_turns
 from tests.helpers.model_folders import write_chat_project

@@ -9,13 +9,13 @@ import pytest
 
 from diamond.runtime.actors.messages import encode_message
 from diamond.runtime.actors.rounds.protocol import Passed, StageMessage
+from diamond.runtime.base.storage.event_log import EventLog, iter_events
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation.network import frames
 from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.site import audit
 from diamond.runtime.federation.site.meter import Meter, MeteredLink
 from diamond.runtime.federation.state.record import SiteFile
-from diamond.runtime.storage.event_log import EventLog, iter_events
 from tests.helpers.hubs import TIMEOUT, allow, serving
 
 POST = StageMessage(0, (1,), "activations", [np.arange(1001), np.zeros(0)])

@@ -9,7 +9,8 @@ import pytest
 
 from benchmarks.common.breaking_link import BreakingLink
 from diamond.runtime.actors.messages import RawMessage
-from diamond.runtime.federation.network import frames, hub, limits, site, stream
+from diamond.runtime.federation.network import frames, limits, site, stream
+from diamond.runtime.federation.network import server as hub
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.stream import Stream

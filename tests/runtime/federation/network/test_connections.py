@@ -14,7 +14,8 @@ import pytest
 
 from diamond.runtime.actors.messages import RawMessage, encode_message
 from diamond.runtime.failures import PortInUseError, SetupError
-from diamond.runtime.federation.network import frames, hub, limits, silence, stream
+from diamond.runtime.federation.network import frames, limits, silence, stream
+from diamond.runtime.federation.network import server as hub
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.site import Connection
 from tests.helpers.hubs import HELLO, TIMEOUT, allow, forward, listening, serving

@@ -10,8 +10,8 @@ import pytest
 
 from benchmarks.common.breaking_link import BreakingLink
 from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.base.system.background import run_in_background
 from diamond.runtime.federation.network import frames, sockets
-from diamond.runtime.system.background import run_in_background
 from tests.helpers.hubs import TIMEOUT, serving
 
 # Linux lets a send buffer grow to 4 MiB.

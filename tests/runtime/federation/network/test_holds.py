@@ -10,11 +10,12 @@ import pytest
 from benchmarks.common.breaking_link import BreakingLink
 from diamond.dsl.load import load_stored
 from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.base.system.stop_signals import raise_on_stop_signals
 from diamond.runtime.failures import RunInterruptedError
-from diamond.runtime.federation.network import hold, hub, site, stream
+from diamond.runtime.federation.network import hold, site, stream
+from diamond.runtime.federation.network import server as hub
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.site.leaving import LeavingLink
-from diamond.runtime.system.stop_signals import raise_on_stop_signals
 from tests.helpers.hubs import HELLO, TIMEOUT, serving
 from tests.helpers.studies import write_scheme
 from tests.helpers.transports import wait_until

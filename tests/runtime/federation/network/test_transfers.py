@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from diamond.runtime.actors.messages import MalformedError, RawMessage, encode_message
-from diamond.runtime.console import gauge
+from diamond.runtime.base.console import gauge
 from diamond.runtime.federation.network import spool, transfers
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.network.transfers import TransferError, Transfers

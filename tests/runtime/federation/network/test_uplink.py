@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from diamond.runtime.actors.messages import RawMessage
+from diamond.runtime.base.storage.packet_loss import PacketLoss
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.network import frames, sockets, traffic, uplink
 from diamond.runtime.federation.network.sockets import PacketCounts, Socket
 from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.network.uplink import LossMeter, Uplink
-from diamond.runtime.storage.packet_loss import PacketLoss
 from tests.helpers.hubs import allow, serving
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")

@@ -11,6 +11,8 @@ from diamond.dsl.vocabulary import Quorum
 from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
 from diamond.runtime.actors.protocol import End, Saved
 from diamond.runtime.actors.rounds.protocol import Passed, Rollback, RoundConfig
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.federation.coordinator.stages import transport
 from diamond.runtime.federation.coordinator.transport import TransportSettings
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
@@ -19,8 +21,6 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.federation.state.record_backup import OWN_BACKUP_FILE
 from diamond.runtime.federation.state.saved_work import SavedWork
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.schedule import TrainingSchedule
 
 SAVED, GRACE, STEPS = CheckpointId(2, "a"), 30.0, 6
 

@@ -10,7 +10,11 @@ import pytest
 import diamond
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.load import load_text
+from diamond.runtime.base.storage.run_layout import STAGE
+from diamond.runtime.base.storage.sites import FIRST_STEP
 from diamond.runtime.cli.next_steps import print_next_steps
+from diamond.runtime.extensions.external_models.pretrained.fetching import fetch_base
+from diamond.runtime.extensions.external_models.pretrained.pins import read_pin
 from diamond.runtime.failures import DataError
 from diamond.runtime.federation.copies.adapters import AdapterStore
 from diamond.runtime.federation.disclosure import summary
@@ -22,12 +26,8 @@ from diamond.runtime.federation.disclosure.summary import summarize_stage
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.stages.adapters import list_adapters
-from diamond.runtime.hub.pretrained.fetching import fetch_base
-from diamond.runtime.hub.pretrained.pins import read_pin
 from diamond.runtime.inference import sample
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import STAGE
-from diamond.runtime.storage.sites import FIRST_STEP
 from tests.helpers.model_folders import split_weights, write_chat_project
 from tests.helpers.stand_in_hub import serve_hub
 from tests.helpers.studies import Consortium

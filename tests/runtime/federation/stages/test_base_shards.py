@@ -9,6 +9,20 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.extensions.external_models.pretrained.digests import (
+    SHA256,
+    BaseWeights,
+)
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    from_hugging_face,
+)
+from diamond.runtime.extensions.external_models.pretrained.pins import (
+    read_pin,
+    write_pin,
+)
+from diamond.runtime.extensions.external_models.pretrained.shards import Shards
+from diamond.runtime.extensions.external_models.pretrained.start import add_tokens
 from diamond.runtime.failures import DataError, Failure
 from diamond.runtime.federation.base_model.digests import (
     BaseCopy,
@@ -17,12 +31,6 @@ from diamond.runtime.federation.base_model.digests import (
 )
 from diamond.runtime.federation.coordinator.stages.base_pins import pin_stage
 from diamond.runtime.federation.messages.site_connection import SiteConnection
-from diamond.runtime.hub.pretrained.digests import SHA256, BaseWeights
-from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
-from diamond.runtime.hub.pretrained.pins import read_pin, write_pin
-from diamond.runtime.hub.pretrained.shards import Shards
-from diamond.runtime.hub.pretrained.start import add_tokens
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.model_folders import (
     damage_tensor,
     split_weights,

@@ -9,6 +9,9 @@ import pytest
 
 from diamond.dsl.vocabulary.evaluation import Best
 from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.federation.coordinator.best_step import BestStepWatch
 from diamond.runtime.federation.copies import transfers
 from diamond.runtime.federation.copies.site_link import CopyLink
@@ -16,9 +19,6 @@ from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.schedule import TrainingSchedule
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.studies import PATIENCE, Consortium, kill, write_scheme
 from tests.runtime.federation.stages.test_lost_disks import LORA, Group

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints import CheckpointStore
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.stages.checkpoints import (
     PendingSave,

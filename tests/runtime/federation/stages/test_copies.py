@@ -13,8 +13,9 @@ from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
 from diamond.runtime.actors.messages import DTYPES
 from diamond.runtime.actors.rounds.protocol import Instruction, Train
 from diamond.runtime.actors.rounds.state_transfer import find_private_names
-from diamond.runtime.checkpoints import CheckpointStore, leaves
-from diamond.runtime.checkpoints.manifest import LeafRecord
+from diamond.runtime.base.storage.steps_at_risk import StepRange
+from diamond.runtime.core.checkpoints import CheckpointStore, leaves
+from diamond.runtime.core.checkpoints.manifest import LeafRecord
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.copies import (
     collector,
@@ -33,7 +34,6 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages.saved_arrays import SavedArrays
 from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import FormerSettings, Record
-from diamond.runtime.storage.steps_at_risk import StepRange
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import compile_stages, write_scheme
 from tests.helpers.studies import PATIENCE, KilledError

@@ -19,7 +19,8 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.stages.introductions import Introductions
 from diamond.runtime.federation.disclosure.stages import DIRECT
 from diamond.runtime.federation.messages import protocol
-from diamond.runtime.federation.network import hub, peers
+from diamond.runtime.federation.network import peers
+from diamond.runtime.federation.network import server as hub
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import ForeignServerError, RefusedError
 from diamond.runtime.federation.network.peer_info import PeerInfo
@@ -37,8 +38,8 @@ from diamond.runtime.federation.stages.message_schedule import (
     Route,
 )
 from diamond.runtime.federation.state.record import SiteFile
-from diamond.runtime.monitoring import group
-from diamond.runtime.monitoring.group_text import format_group
+from diamond.runtime.tools.monitoring import group
+from diamond.runtime.tools.monitoring.group_text import format_group
 from tests.cli.conftest import call as call
 from tests.helpers import hubs
 from tests.helpers.gateways import make_gateway

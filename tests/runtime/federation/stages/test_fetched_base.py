@@ -8,10 +8,15 @@ from types import SimpleNamespace
 import pytest
 
 import diamond
-from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.loading import describe_start
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.extensions.external_models.hub import listing, records
+from diamond.runtime.extensions.external_models.pretrained.fetching import fetch_base
+from diamond.runtime.extensions.external_models.pretrained.shards import Shards
+from diamond.runtime.extensions.policy.limits import DataLimits
 from diamond.runtime.failures import DataError, Failure
 from diamond.runtime.federation.base_model.digests import BaseCopy
 from diamond.runtime.federation.base_model.small_files import (
@@ -24,11 +29,6 @@ from diamond.runtime.federation.coordinator.stages.base_pins import (
 )
 from diamond.runtime.federation.messages.protocol import DeclinedError, PolicyError
 from diamond.runtime.federation.site.model_files import check_with_hub
-from diamond.runtime.hub.pretrained.fetching import fetch_base
-from diamond.runtime.hub.pretrained.shards import Shards
-from diamond.runtime.hub.remote import listing, records
-from diamond.runtime.policy.limits import DataLimits
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.model_folders import damage_tensor, split_weights, write_chat_project
 from tests.helpers.stand_in_hub import serve_hub
 from tests.helpers.studies import PATIENCE, Consortium

@@ -12,8 +12,17 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.actors import roles
 from diamond.runtime.assembly.loading import describe_start
-from diamond.runtime.console.progress import NoProgress
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.extensions.external_models.graphs import module
+from diamond.runtime.extensions.external_models.imported.folder import list_model_files
+from diamond.runtime.extensions.external_models.pretrained.digests import BaseWeights
+from diamond.runtime.extensions.external_models.pretrained.omitted import (
+    Omitted,
+    find_imported,
+)
+from diamond.runtime.extensions.external_models.pretrained.pins import write_pin
 from diamond.runtime.failures import DataError, RunInterruptedError, SetupError
 from diamond.runtime.federation.base_model import model_transfer
 from diamond.runtime.federation.base_model.digests import offer_base
@@ -23,14 +32,8 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.site.dialog import ConsentDialog
 from diamond.runtime.federation.site.dry_run import dry_run_site
 from diamond.runtime.federation.site.model_files import obtain_graph, obtain_weights
-from diamond.runtime.hub.graphs import module
-from diamond.runtime.hub.imported.folder import list_model_files
-from diamond.runtime.hub.pretrained.digests import BaseWeights
-from diamond.runtime.hub.pretrained.omitted import Omitted, find_imported
-from diamond.runtime.hub.pretrained.pins import write_pin
 from diamond.runtime.inference.original_base import restore_original_base
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.deep_graphs import draw_weights, make_model, write_deep_model
 from tests.helpers.gateways import make_gateway
 from tests.helpers.imported import move_to_download

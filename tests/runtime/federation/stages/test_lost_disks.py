@@ -11,7 +11,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.base.storage.event_log import iter_events
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.training.saving.saved_weights import read_weights
 from diamond.runtime.failures import RunInterruptedError, SetupError
 from diamond.runtime.federation.coordinator import serve
 from diamond.runtime.federation.coordinator.stages import transport
@@ -21,9 +23,7 @@ from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.site.leaving import LeavingLink
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.storage.event_log import iter_events
-from diamond.runtime.training.saving.saved_weights import read_weights
+from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import ADAM, BOUND, simulate, write_scheme
 from tests.helpers.studies import PATIENCE, Consortium, KilledError, kill

@@ -9,8 +9,14 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.runtime.checkpoints import leaves
-from diamond.runtime.data.options import ReadOptions
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
+from diamond.runtime.core.checkpoints import leaves
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.training.saving.restore import ProgramPlace
+from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
+    from_hugging_face,
+)
 from diamond.runtime.failures import DataError, SetupError
 from diamond.runtime.federation.base_model.digests import offer_base
 from diamond.runtime.federation.copies.model_writer import ModelWriter
@@ -18,11 +24,7 @@ from diamond.runtime.federation.copies.store import CopyStore
 from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.spec import plan_stages
 from diamond.runtime.federation.state.site_store import HISTORY
-from diamond.runtime.hub.pretrained.hugging_face import from_hugging_face
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.saving.restore import ProgramPlace
-from diamond.runtime.weights.safetensors import read_tensors, write_tensors
 from tests.helpers.model_folders import damage_tensor, split_weights, write_chat_project
 
 STAGES = "mesh { site = 2 }\nparallelism { pipeline(microbatches = 2) over site }"

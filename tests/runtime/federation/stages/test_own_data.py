@@ -13,9 +13,10 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.stages.evaluation import HELD_OUT
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.data.dataset import no_log
-from diamond.runtime.data.options import ReadOptions
-from diamond.runtime.data.readers import arrays
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.data.dataset import no_log
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.readers import arrays
 from diamond.runtime.failures import DataError, InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.serving import choose_serving
 from diamond.runtime.federation.coordinator.stages.questions import StageQuestions
@@ -32,7 +33,6 @@ from diamond.runtime.federation.stages.spec import plan_stages
 from diamond.runtime.federation.state.changes import RestartError
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import BOUND, TEXT, simulate, write_scheme
 from tests.helpers.studies import Consortium

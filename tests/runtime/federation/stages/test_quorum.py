@@ -8,12 +8,12 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.islands.split_jaxpr import is_abstract
-from diamond.compiler.islands.stages.program import StageProgram
+from diamond.compiler.actors.split_jaxpr import is_abstract
+from diamond.compiler.actors.stages.program import StageProgram
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.members import resize_members
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import BOUND, write_scheme

@@ -13,12 +13,12 @@ from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.members import resize_members
 from diamond.runtime.actors.roles import open_job
 from diamond.runtime.assembly.session import open_joined_session
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.system import memory
+from diamond.runtime.core.reference.timeline import make_replica_axes
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.base_model.digests import BaseCopy
 from diamond.runtime.federation.stages import capacity
-from diamond.runtime.reference.timeline import make_replica_axes
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.system import memory
 from tests.helpers.studies import Consortium
 
 SCHEME = """
@@ -80,7 +80,7 @@ def test_a_close_estimate_only_warns(tmp_path):
 )
 def test_a_launched_run_keeps_its_cut(saved, expected, tmp_path, monkeypatch):
     monkeypatch.setattr(
-        "diamond.runtime.checkpoints.store.CheckpointStore.list_metadata",
+        "diamond.runtime.core.checkpoints.store.CheckpointStore.list_metadata",
         lambda _, key: [] if saved is None else [[1, saved.get(key)]],
     )
     job = open_job(*open_model(), RunDirectory(tmp_path))

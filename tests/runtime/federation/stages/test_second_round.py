@@ -11,14 +11,14 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.actors.decisions import Decisions
 from diamond.runtime.actors.journal import Journal
-from diamond.runtime.data.array_dataset import ArrayDataset
-from diamond.runtime.data.dataset import Fingerprint
-from diamond.runtime.data.place import BatchSize, Place
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.dataset import Fingerprint
+from diamond.runtime.core.data.place import BatchSize, Place
+from diamond.runtime.core.training.metrics import RESTARTS_COMPARISON
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.stages.new_data import begin_epoch_at, report_new_data
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.metrics import RESTARTS_COMPARISON
 from tests.helpers.model_folders import write_chat_project, write_folder
 from tests.helpers.peft_folders import write_peft_folder
 from tests.helpers.studies import PATIENCE, Consortium

@@ -15,7 +15,8 @@ from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.stages import step
 from diamond.runtime.actors.stages.mailbox import Mailbox
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.checkpoints import CheckpointReader
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.training.saving.saved_weights import read_weights
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator import save_policy
 from diamond.runtime.federation.coordinator.handover import Handover
@@ -26,9 +27,8 @@ from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.site.stages import stage as stage_site
 from diamond.runtime.federation.state.site_store import SiteStore
 from diamond.runtime.inference.trained_run import read_run
-from diamond.runtime.monitoring.status import read_status
-from diamond.runtime.reports.run import report_run
-from diamond.runtime.training.saving.saved_weights import read_weights
+from diamond.runtime.tools.monitoring.status import read_status
+from diamond.runtime.tools.reports.run import report_run
 from tests.helpers.chats import make_byte_tokenizer
 from tests.helpers.deep_graphs import make_model, write_deep_model
 from tests.helpers.islands import fp64 as fp64

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.training.saving.run_store import RunStore
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.state import site_store
-from diamond.runtime.storage.run_layout import RunDirectory
-from diamond.runtime.training.saving.run_store import RunStore
 
 STATE = {"x": np.zeros(25, np.float32)}
 

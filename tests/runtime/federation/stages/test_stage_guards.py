@@ -11,7 +11,7 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.islands.collectives import Contribution
+from diamond.compiler.actors.collectives import Contribution
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.load import load_text
@@ -38,8 +38,11 @@ from diamond.runtime.actors.rounds.protocol import (
     StageMessage,
     Train,
 )
+from diamond.runtime.base.storage.sites import BLOCKS_FIELD
 from diamond.runtime.cli.commands.join import _load_served_scheme
-from diamond.runtime.data import compact
+from diamond.runtime.core.data import compact
+from diamond.runtime.core.training.controller import RunController
+from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.gateway import SiteGateway, check_numbers
 from diamond.runtime.federation.coordinator.serving import choose_serving, recall_hosts
@@ -65,9 +68,6 @@ from diamond.runtime.federation.stages.message_schedule import (
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.federation.state.saved_work import SavedWork
-from diamond.runtime.storage.sites import BLOCKS_FIELD
-from diamond.runtime.training.controller import RunController
-from diamond.runtime.training.schedule import TrainingSchedule
 from tests.helpers.stages import write_scheme
 
 SHAPES = dict.fromkeys("xy", jax.ShapeDtypeStruct((4, 16), np.int32))

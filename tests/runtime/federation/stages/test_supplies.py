@@ -5,7 +5,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from diamond.runtime.checkpoints import CheckpointStore
+from diamond.runtime.core.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.copies import (
     collector,

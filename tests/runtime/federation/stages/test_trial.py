@@ -6,16 +6,16 @@ import jax
 import numpy as np
 import pytest
 
-from diamond.compiler.compat import compilation
-from diamond.compiler.islands.stages import kept_inputs
+from diamond.compiler.actors.stages import kept_inputs
+from diamond.compiler.backend.compat import compilation
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.member import warm_up_stage
 from diamond.runtime.assembly.session import open_joined_session
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation.site.stages import trial
-from diamond.runtime.storage.run_layout import RunDirectory
 from tests.helpers.stages import write_scheme
 from tests.helpers.studies import Watcher
 

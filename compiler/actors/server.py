@@ -1,0 +1,183 @@
+"""Gradient computation and update rule of the parameter server of `--engine actors`.
+
+The server holds the only parameters and optimizer state. A member (a separate process)
+pulls the parameters, computes the gradient of its batch shard, and pushes it back in
+compressed form. This module compiles both sides: `build_gradient_island` the gradient
+computation, and `make_update` the server's optimizer step. `WireFormat` encodes their
+messages, and the protocol that connects them is in `runtime/actors/server/`.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import optax
+
+from diamond.compiler.actors.collectives import Array
+from diamond.compiler.actors.island import Island
+from diamond.compiler.actors.wire_format import WireFormat
+from diamond.compiler.exchange.contract import Leaves, Tree
+from diamond.compiler.passes.trace_task import plan_scheme
+from diamond.compiler.plan import Plan
+from diamond.compiler.step.clipping import with_clipping
+from diamond.compiler.step.state import StateArrays
+from diamond.compiler.step.task import BatchShapes, Task
+from diamond.dsl.vocabulary import AllReduce, Asynchronous, Local, Replicas, Scheme
+from diamond.dsl.vocabulary.queries import members
+
+# A no-op optimizer that stores the gradient as its state. It lets a member reuse the
+# ordinary training step to compute gradients.
+STORE_GRADIENT = optax.GradientTransformation(
+    optax.tree.zeros_like,
+    lambda gradients, state, params=None: (optax.tree.zeros_like(gradients), gradients),
+)
+
+
+class Push(NamedTuple):
+    """A gradient received by the server.
+
+    Attributes:
+        arrays: The message payload, from `WireFormat.encode`.
+        pulled: The model's leaves at the time of the member's first pull.
+        staleness: Steps since that pull, possibly fractional.
+        rank: The member's index along the outermost mesh axis.
+    """
+
+    arrays: Sequence[Array]
+    pulled: Sequence[Array]
+    staleness: float
+    rank: int
+
+
+def build_gradient_island(
+    scheme: Scheme, task: Task, batch_shapes: BatchShapes, devices: Sequence[jax.Device]
+) -> Island:
+    """Builds a single-member program that only computes gradients.
+
+    Its step never communicates over the outermost axis, leaves the parameters
+    unchanged, and returns the gradient in `state.optimizer`. The arguments are as for
+    `Island`.
+    """
+    outermost, *inner_axes = scheme.mesh
+    # Plan with `local`, whose only communication over the axis is the parameter
+    # exchange, and then remove that exchange.
+    independent = Replicas(outermost.name, consistency=Local(every=1))
+    mesh = (replace(outermost, size=members.count_batch_shards(scheme)), *inner_axes)
+    local_scheme = replace(
+        members.replace_outer_replicas(scheme, independent), mesh=mesh
+    )
+    plan = plan_scheme(local_scheme, task, batch_shapes)
+    inner = tuple(e for e in plan.exchanges if e.agreement.axis != outermost.name)
+    # The server clips, averages, and has the optimizer's state in host memory.
+    plan = replace(plan, exchanges=inner, clip=None, average_decay=None, offload="none")
+    task = task.with_optimizer(STORE_GRADIENT)
+    return Island(scheme, task, plan, batch_shapes, devices)
+
+
+def make_update(
+    scheme: Scheme, task: Task, plan: Plan, wire_format: WireFormat
+) -> Callable[[StateArrays, Sequence[Push], int], StateArrays]:
+    """Builds the server's optimizer step.
+
+    Under `synchronous`, the mean of a step's pushes makes one ordinary update. Under
+    `asynchronous`, `stale_synchronous` and `hogwild`, every push is an update scaled by
+    1 / N, for N members. With plain SGD, N pushes computed at the same parameters then
+    equal one synchronous step. Momentum, however, decays N times per step. See
+    `compiler/exchange/consistency/` for the rules and their references.
+
+    Returns:
+        A jittable function `(state, pushes, step) -> state`. `pushes` are averaged into
+        one update, and `step` is the position in the optimizer's schedules.
+    """
+    replicas = members.find_outer_replicas(scheme)
+    num_members = scheme.mesh[0].size
+    consistency = replicas.consistency
+    update_scale = (
+        1 / num_members if isinstance(consistency, members.STALE_RULES) else 1.0
+    )
+    has_gradient = [tensor.needs_gradient for tensor in plan.tensors]
+    optimizer = with_clipping(task.optimizer, scheme.train.clip, (), has_gradient)
+    rank_weights = np.ones(num_members)
+    centralization = replicas.centralization
+    if isinstance(centralization, AllReduce) and centralization.weights == "examples":
+        examples = np.array(task.site_examples)
+        rank_weights = num_members * examples / examples.sum()
+
+    def weigh(gradients: Leaves, rank: int) -> Leaves:
+        return [g * jnp.asarray(rank_weights, g.dtype)[rank] for g in gradients]
+
+    def merge_variable(
+        value: jax.Array, pulled: jax.Array, *pushed: jax.Array
+    ) -> jax.Array:
+        """Merges the members' values of a non-parameter variable into the server's."""
+        # Counters advance by the member's increment. Batch statistics move towards the
+        # members' mean, scaled like the parameter update.
+        if not jnp.issubdtype(value.dtype, jnp.floating):
+            return value + (pushed[0] - pulled)
+        return value + update_scale * (sum(pushed) / len(pushed) - value)
+
+    def update(state: StateArrays, pushes: Sequence[Push], step: int) -> StateArrays:
+        param_leaves, params_treedef = jax.tree.flatten(state.params)
+        gradients, pushed_variables = [], []
+        for push in pushes:
+            gradient, variables = wire_format.decode(push.arrays)
+            if isinstance(consistency, Asynchronous):
+                gradient = _compensate_staleness(
+                    gradient, param_leaves, push, consistency
+                )
+            gradients.append(weigh(gradient, push.rank))
+            pushed_variables.append(variables)
+        mean = jax.tree.map(lambda *leaves: sum(leaves) / len(pushes), *gradients)
+
+        opt_state = set_schedule_step(state.optimizer, step)
+        updates, opt_state = optimizer.update(
+            jax.tree.unflatten(params_treedef, mean), opt_state, state.params
+        )
+        # Scale the update rather than the gradient, whose scale Adam would undo.
+        updates = optax.tree.scale(update_scale, updates)
+        params = optax.apply_updates(state.params, updates)
+
+        values, variables_treedef = jax.tree.flatten(state.variables)
+        pulled_variables = list(pushes[0].pulled[len(param_leaves) :])
+        values = jax.tree.map(
+            merge_variable, values, pulled_variables, *pushed_variables
+        )
+        merged = jax.tree.unflatten(variables_treedef, values)
+        return StateArrays(params, opt_state, rules={}, mixers={}, variables=merged)
+
+    return update
+
+
+def _compensate_staleness(
+    gradients: Leaves, params: Leaves, push: Push, consistency: Asynchronous
+) -> Leaves:
+    """Corrects a gradient for the updates made since its parameters were pulled."""
+    if consistency.compensation == "damped":
+        return [g / jnp.maximum(push.staleness, 1).astype(g.dtype) for g in gradients]
+    if consistency.compensation == "dc":
+        # DC-ASGD: a Taylor step, with g * g in place of the Hessian.
+        return [
+            g + consistency.strength * g * g * (params[i] - push.pulled[i])
+            for i, g in enumerate(gradients)
+        ]
+    return gradients
+
+
+def set_schedule_step(opt_state: Tree, step: int) -> Tree:
+    """Sets the count of every `ScaleByScheduleState` in `opt_state` to `step`.
+
+    Schedules follow the number of examples consumed. Optax's own count would run ahead
+    whenever an update covers less than a global batch.
+    """
+
+    def is_schedule(node: object) -> bool:
+        return isinstance(node, optax.ScaleByScheduleState)
+
+    def set_count(node: Tree) -> Tree:
+        # Adding to `count * 0` preserves the count's shape and sharding.
+        return node._replace(count=node.count * 0 + step) if is_schedule(node) else node
+
+    return jax.tree.map(set_count, opt_state, is_leaf=is_schedule)

@@ -1,0 +1,151 @@
+"""The messages between the parameter server of `--engine actors` and its members.
+
+A member (a process with one model replica) *pulls* the parameters uncompressed, and
+*pushes* the gradient of its batch shard through the scheme's codec. Both messages are
+flat lists of arrays, whose layout each side derives from the compiler's plan.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.compiler.actors.collectives import Array
+from diamond.compiler.backend.random_bits import Stream, make_key
+from diamond.compiler.exchange.contract import Leaves, Payload, State, Tree
+from diamond.compiler.exchange.payloads.bucket import make_bucket, pack, unpack
+from diamond.compiler.exchange.payloads.compressed_mean import (
+    encode_with_residual,
+    find_block_counts,
+    with_block_counts,
+)
+from diamond.compiler.exchange.payloads.uncompressed import merge_leaves, select_leaves
+from diamond.compiler.exchange.registry import find_exempt_leaves, has_codec, make_codec
+from diamond.compiler.exchange.wire import mesh_wire
+from diamond.compiler.passes.count_memory import count_bytes
+from diamond.compiler.passes.route_exchanges import to_shapes
+from diamond.compiler.plan import Plan
+from diamond.dsl.vocabulary import Hogwild, Scheme
+from diamond.dsl.vocabulary.queries import members
+from diamond.dsl.vocabulary.scheme import Compression
+
+# `hogwild` pulls the model in several chunks, so that reads interleave with updates.
+NUM_HOGWILD_CHUNKS = 4
+
+
+class WireFormat:
+    """Encodes pushes and lays out pulls.
+
+    The model is treated as a flat list of leaves: the parameters, followed by
+    non-parameter variables such as batch statistics.
+
+    Attributes:
+        pull_chunks: Leaf indices for each pull message. There is a single chunk except
+            under `hogwild`. Frozen parameters are in no chunk.
+        pull_order: The concatenation of `pull_chunks`.
+        push_bytes: Payload size of one push.
+        pull_bytes: Total payload size of the pulls for one gradient.
+    """
+
+    def __init__(self, scheme: Scheme, plan: Plan) -> None:
+        replicas = members.find_outer_replicas(scheme)
+        assert isinstance(replicas.compression, Compression)
+        tensors = plan.tensors
+        self._codec = codec = make_codec(replicas.compression)
+        self._shapes = to_shapes(tensors)
+        self._dtype = jnp.result_type(*self._shapes)  # Frozen ones may be narrower.
+        # Gradients that the codec skips are sent as they are. All others are packed
+        # into one flat bucket and compressed together.
+        pushed = frozenset(i for i, t in enumerate(tensors) if t.needs_gradient)
+        exempt = find_exempt_leaves(replicas.compression, tensors)
+        self._uncompressed = pushed if codec.is_exact else pushed & exempt
+        self._compressed = pushed - self._uncompressed
+        shapes = tuple(tensors[index].shape for index in sorted(self._compressed))
+        self._bucket = make_bucket(shapes, block=codec.block)
+        wire = mesh_wire(replicas.axis, 1, seed=plan.seed)
+        self._seed = wire.derive_seed(Stream.ROUNDING)
+        encoded, _ = jax.eval_shape(self._encode, self._shapes, None, 0)
+        self._treedef: Any = jax.tree.structure(encoded)
+
+        is_hogwild = isinstance(replicas.consistency, Hogwild)
+        self.pull_chunks = _assign_chunks(plan, NUM_HOGWILD_CHUNKS if is_hogwild else 1)
+        self.pull_order = [index for chunk in self.pull_chunks for index in chunk]
+        self.push_bytes = count_bytes([encoded, to_shapes(plan.variables)])
+        trained = [tensor for tensor in tensors if tensor.is_updated]
+        self.pull_bytes = count_bytes(to_shapes([*trained, *plan.variables]))
+
+    def init_residual(self) -> Array | None:
+        """Returns the zero error feedback residual, or None if the codec uses none."""
+        if not (self._codec.feedback and self._compressed):
+            return None
+        return np.zeros(self._bucket.size, self._dtype)
+
+    def encode(
+        self, gradients: Tree, variables: Tree, residual: State, shard_id: int
+    ) -> tuple[Leaves, jax.Array | None]:
+        """Compresses a gradient plus its residual for sending.
+
+        Args:
+            gradients: Pytree with the structure of the parameters.
+            variables: Non-parameter variables after the forward pass.
+            residual: Error feedback residual from `init_residual` or the previous call.
+            shard_id: Id of the batch shard, which seeds stochastic rounding.
+
+        Returns:
+            The flat list of arrays to send, and the new residual.
+        """
+        encoded, residual = self._encode(jax.tree.leaves(gradients), residual, shard_id)
+        return jax.tree.leaves((encoded, variables)), residual
+
+    def decode(self, arrays: Sequence[Array]) -> tuple[Leaves, Leaves]:
+        """Returns the gradient leaves (zero if frozen) and variables of a push."""
+        num_encoded = self._treedef.num_leaves
+        payload, gradients = jax.tree.unflatten(self._treedef, arrays[:num_encoded])
+        if self._compressed:
+            vector = self._codec.decode(payload, self._dtype)
+            template = select_leaves(self._shapes, self._compressed)
+            gradients = merge_leaves(gradients, unpack(vector, self._bucket, template))
+        gradients = merge_leaves(gradients, jax.tree.map(jnp.zeros_like, self._shapes))
+        return gradients, list(arrays[num_encoded:])
+
+    def _encode(
+        self, gradients: Leaves, residual: State, shard_id: int
+    ) -> tuple[tuple[Payload, Leaves], jax.Array | None]:
+        """Returns `((compressed payload, uncompressed leaves), new residual)`."""
+        payload = None
+        if self._compressed:
+            vector = pack(select_leaves(gradients, self._compressed), self._bucket)
+            counts = find_block_counts(self._codec, self._bucket)
+            codec = with_block_counts(self._codec, counts)
+            key = make_key(self._seed, shard_id, 0)
+            payload, residual = encode_with_residual(vector, residual, codec, key)
+        return (payload, select_leaves(gradients, self._uncompressed)), residual
+
+
+def describe_pushes(scheme: Scheme, plan: Plan) -> str:
+    """Describes server traffic for `diamondc explain`; "" if there is no server."""
+    if not plan.axes or plan.axes[0].strategy is not None:
+        return ""
+    replicas = members.find_outer_replicas(scheme)
+    if not members.needs_server(replicas) or not has_codec(replicas.compression):
+        return ""
+    wire_format = WireFormat(scheme, plan)
+    return (
+        "with --engine actors, a parameter server replaces all traffic over "
+        f"{replicas.axis}; per gradient:\n"
+        f"  pushed to the server  {wire_format.push_bytes:,} B\n"
+        f"  pulled from it        {wire_format.pull_bytes:,} B"
+    )
+
+
+def _assign_chunks(plan: Plan, num_chunks: int) -> list[list[int]]:
+    """Spreads the parameters over chunks round-robin. Variables go in the first."""
+    num_tensors = len(plan.tensors)
+    chunks = [
+        [i for i in range(start, num_tensors, num_chunks) if plan.tensors[i].is_updated]
+        for start in range(num_chunks)
+    ]
+    chunks[0].extend(range(num_tensors, num_tensors + len(plan.variables)))
+    return chunks

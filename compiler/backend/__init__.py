@@ -1,0 +1,5 @@
+"""Has what depends on the version of JAX, on XLA, or on the processor.
+
+Nothing here knows a scheme or a plan. `compat/` is the folder to check when upgrading
+JAX. `convolutions/`, `row_products.py` and `fused_update.py` make steps faster on CPUs.
+"""

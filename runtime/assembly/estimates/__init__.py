@@ -1,0 +1,1 @@
+"""Estimates a run without training it: whether it fits, its time and its price."""

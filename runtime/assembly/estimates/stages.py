@@ -1,0 +1,289 @@
+"""Writes what `diamondc explain` says of a pipeline whose stages have their own hosts.
+
+On the mesh engine, all stages run one program. The same scheme needs other memory,
+bytes and time under `serve` or `launch --engine actors`, because a stage then holds
+only its own part, and does not wait for a common tick.
+"""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from diamond.compiler.actors.stages.cut import cut_model
+from diamond.compiler.actors.stages.estimates import StageEstimate, StageEstimator
+from diamond.compiler.actors.stages.timing import (
+    PipelineTime,
+    count_upload_bytes,
+    estimate_pipeline_time,
+)
+from diamond.compiler.backend.collector import pause_collector
+from diamond.compiler.cost.machine import BUS_BANDWIDTH, Machine
+from diamond.compiler.cost.memory import fits_barely
+from diamond.compiler.plan import Plan
+from diamond.compiler.program.estimation.estimates import describe_device
+from diamond.dsl.diagnostics.wording import (
+    format_bytes,
+    format_seconds,
+    format_table,
+    join_words,
+)
+from diamond.dsl.support import list_objections
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.site_hardware import (
+    find_link,
+    find_slowest_rates,
+    list_stage_devices,
+)
+from diamond.runtime.assembly.estimates.explanation import describe_data
+from diamond.runtime.assembly.estimates.run import Answer, are_apart
+from diamond.runtime.assembly.estimates.whole_run import (
+    DataSizes,
+    measure_data,
+    price_stage_runs,
+    price_whole_run,
+)
+from diamond.runtime.assembly.session import open_joined_session
+from diamond.runtime.base import targets
+from diamond.runtime.devices import count_usable_bytes
+from diamond.runtime.failures import describe_savings, wrap_value_errors
+
+DIRECT_ROUTES = "with direct routes, as under `launch` or `join --listen`"
+_INTERRUPTION = "an interruption is assumed to stop all sites, and to destroy no disk"
+
+
+class StageReport(NamedTuple):
+    """The costs of a pipeline whose stages have hosts of their own.
+
+    Attributes:
+        hosted: The pipeline, with all lengths in steps.
+        stages: The estimate of each stage.
+        time: The time of a relayed step, or None if the scheme names no `device`.
+        is_compiled: Whether the memory is that of XLA's compiler, and no estimate.
+        data: The sizes of the examples.
+        machine: The speeds and the memory of a device, if the scheme names one.
+        summary: The sections on the data, such as any conversations.
+    """
+
+    hosted: HostedPipeline
+    stages: Sequence[StageEstimate]
+    time: PipelineTime | None
+    is_compiled: bool = False
+    data: DataSizes = DataSizes()
+    machine: Machine | None = None
+    summary: str = ""
+
+    def list_sites(self) -> list[dict[str, Any]]:
+        """Returns each site's device and its verdict, if the scheme has a `device`."""
+        if (machine := self.machine) is None:
+            return []
+        hosted, sites = self.hosted, []
+        # The virtual devices of a CPU share the memory of their host.
+        num_sharing = hosted.num_host_devices if machine.platform == "cpu" else 1
+        for site in range(hosted.num_hosts):
+            replica, stage = divmod(site, hosted.axis.size)
+            name, usable = "this machine", machine.memory // num_sharing
+            if named := list_stage_devices(hosted, stage):
+                name, usable = str(named[replica]), count_usable_bytes(named[replica])
+            fits = self.stages[stage].peak_bytes <= usable
+            sites.append({"device": name, "usable_bytes": usable, "fits": fits})
+        return sites
+
+    def list_rows(self) -> list[dict[str, Any]]:
+        """Returns the figures of each stage, under their keys in JSON."""
+        fits = [site["fits"] for site in self.list_sites()]
+        return [
+            {
+                "blocks": len(stage.part.blocks),
+                "parameters": stage.plan.num_parameters,
+                "peak_bytes": stage.peak_bytes,
+                "fits": all(fits[index :: len(self.stages)]) if fits else None,
+                "upload_bytes": count_upload_bytes(self.hosted, stage),
+                "idle_share": self.time and self.time.idle_shares[index],
+            }
+            for index, stage in enumerate(self.stages)
+        ]
+
+    def serialize(self) -> dict[str, Any]:
+        """Returns the report as data for JSON."""
+        return {
+            "axis": self.hosted.axis.name,
+            "hosts": self.hosted.num_hosts,
+            "is_compiled": self.is_compiled,
+            "stages": self.list_rows(),
+            "sites": self.list_sites(),
+            "batch_bytes": self.data.batch_bytes,
+            "step_seconds": self.time and self.time.step.seconds,
+            "fast_link_seconds": self.time and self.time.step.compute,
+            "direct_step_seconds": self.machine and self._time_direct(self.machine),
+        }
+
+    def answer(self) -> Answer | None:
+        """Returns the first section of the report, if the scheme names a `device`."""
+        if self.time is None:
+            return None
+        hosted, step, plan = self.hosted, self.time.step, self.stages[0].plan
+        runs = [
+            price_whole_run(hosted.scheme, plan, run, self.data, self.stages)
+            for run in price_stage_runs(hosted, self.stages, step, plan.steps)
+        ]
+        busy = dict(runs[0].links)
+        for stage, idle in enumerate(self.time.idle_shares):
+            busy[f"the device of stage {stage}"] = (1 - idle) * step.seconds
+        # A microbatch crosses two links at each cut, and so does its gradient.
+        latency = find_slowest_rates(find_link(hosted.scheme, hosted.axis.name)).latency
+        busy["latency"] = 4 * (hosted.axis.size - 1) * latency
+        title = f"with a host for each stage (`serve --hosts {hosted.num_hosts}`)"
+        verdicts = [*self._describe_sites()]
+        caveats = [_INTERRUPTION] if hosted.scheme.interruptions else []
+        return Answer(hosted.scheme, title, verdicts, runs, busy, caveats)
+
+    def describe(self, has_verdicts: bool = True) -> str:
+        """Returns the section on the stages. It needs no verdicts after `answer`."""
+        method = "compiled" if self.is_compiled else "estimated"
+        header = "blocks", "parameters", f"memory ({method})", "upload a step"
+        rows = [[self.hosted.axis.name, *header, "idle" if self.time else ""]]
+        for index, row in enumerate(self.list_rows()):
+            counts = (f"{x:,}" for x in (index, row["blocks"], row["parameters"]))
+            sizes = map(format_bytes, (row["peak_bytes"], row["upload_bytes"]))
+            idle = f"{row['idle_share']:.1%}" if self.time else ""
+            rows.append([*counts, *sizes, idle])
+        command = f"launch --engine actors --hosts {self.hosted.num_hosts}"
+        lines = [
+            f"the stages under `serve` or `{command}`",
+            *format_table(rows),
+            *(self._describe_sites() if has_verdicts else ()),
+            "under `serve`, the first also uploads the batch, about "
+            f"{format_bytes(self.data.batch_bytes / len(self.hosted.readers))} a step",
+            *self._describe_time(),
+        ]
+        return "\n  ".join(lines)
+
+    def describe_excess(self) -> str | None:
+        """Returns the text of a warning, if a stage does not fit on its device."""
+        name, rows = self.hosted.axis.name, enumerate(self.list_rows())
+        large = [f"{name} {index}" for index, row in rows if row["fits"] is False]
+        if not large:
+            return None
+        return (
+            f"with a host for each stage, {join_words(large, 'and')} would not fit: "
+            f"{advise_on_memory(self.hosted.scheme, self.stages[0].plan)}"
+        )
+
+    def _describe_sites(self) -> Iterator[str]:
+        if self.machine is None:
+            return
+        platform, needs_advice = self.machine.platform, False
+        for index, site in enumerate(self.list_sites()):
+            verdict = "fits" if site["fits"] else "does not fit"
+            needed = self.stages[index % len(self.stages)].peak_bytes
+            usable = site["usable_bytes"]
+            sizes = f"{format_bytes(needed)} of {format_bytes(usable)}"
+            if fits_barely(needed, usable, platform, self.is_compiled):
+                sizes, needs_advice = sizes + targets.BARELY, True
+            yield f"site {index} {verdict} on {site['device']}: {sizes}"
+        if offloaded := max(map(self._count_offloaded_bytes, self.stages)):
+            size = format_bytes(offloaded)
+            yield f"a site also holds up to {size} of optimizer state in host memory"
+        if needs_advice:
+            yield targets.describe_risk(platform, self.is_compiled)
+            yield f"  {advise_on_memory(self.hosted.scheme, self.stages[0].plan)}"
+            if isinstance(self.hosted.scheme.device, tuple):
+                yield "  unless `blocks` is set, the cut fills a faster device again"
+
+    def _count_offloaded_bytes(self, stage: StageEstimate) -> int:
+        own = sum(item.bytes for item in stage.plan.memory if item.is_on_host)
+        return own * self.hosted.num_host_devices
+
+    def _time_direct(self, machine: Machine) -> float:
+        """Returns the seconds of a step whose stages send straight to each other."""
+        direct = self.hosted._replace(is_direct=True)
+        return estimate_pipeline_time(direct, self.stages, machine).step.seconds
+
+    def _describe_time(self) -> list[str]:
+        if self.time is None or self.machine is None:
+            return []
+        step = self.time.step
+        ratio = f"{step.seconds / step.compute:.2f} times that on fast links"
+        rows = [
+            ["a step", format_seconds(step.seconds), ratio],
+            ["  on fast links", format_seconds(step.compute), ""],
+        ]
+        for name, seconds in step.exposed.items():
+            rows.append([f"  waiting for {name}", format_seconds(max(seconds, 0)), ""])
+        notes = ["these figures assume that the coordinator relays every message"]
+        direct = format_seconds(self._time_direct(self.machine))
+        if direct != format_seconds(step.seconds):
+            notes.append(f"{DIRECT_ROUTES}, a step takes {direct}")
+        return [*format_table(rows), *notes]
+
+
+def advise_on_memory(scheme: Scheme, plan: Plan) -> str:
+    """Returns the ways that are left to make a stage with this plan smaller."""
+    may_quantize = getattr(scheme.train.adapt, "base", None) not in ("nf4", "mxfp4")
+    may_split = plan.batch > plan.num_batch_shards * plan.accumulate
+    return describe_savings(
+        scheme.train.remat, may_quantize, is_stage=True, may_split=may_split
+    )
+
+
+def find_runnable_stages(
+    scheme: Scheme, runner: str = "stages"
+) -> HostedPipeline | None:
+    """Like `find_hosted_pipeline`, but None if `runner` refuses a setting."""
+    hosted = find_hosted_pipeline(scheme)
+    if hosted is None or list_objections(scheme, runner):
+        return None
+    return hosted
+
+
+def has_stage_hosts(hosted: HostedPipeline, engine: str | None) -> bool:
+    """Returns whether `plan` and `explain` give each stage a host, under `--engine`.
+
+    In one program, all stages wait for each message and for the slowest device, which
+    suits only equal devices on a bus. Inside an axis of replicas, the actor engine also
+    keeps such a pipeline on one host.
+    """
+    if engine == "actors" and len(hosted.axes) == 1:
+        return True
+    return engine != "mesh" and are_apart(hosted.scheme, hosted.axes, BUS_BANDWIDTH)
+
+
+@pause_collector()
+def report_stages(
+    hosted: HostedPipeline,
+    root: Path,
+    machine: Machine | None,
+    *,
+    compiles: bool = False,
+    **options: Any,
+) -> StageReport:
+    """Cuts the model as a launch would, and estimates each stage.
+
+    Args:
+        hosted: The pipeline.
+        root: Directory against which paths in the scheme are resolved.
+        machine: The speeds of a device, if the scheme names one.
+        compiles: Whether to compile the stages for the scheme's accelerator.
+        **options: Further arguments of `open_session`.
+
+    Raises:
+        InvalidSchemeError: If the model cannot be cut.
+    """
+    session = open_joined_session(hosted, root, **options)
+    hosted = hosted._replace(scheme=hosted.split_stages(session.scheme))
+    task, shapes, name = session.task, session.step_shapes, hosted.scheme.accelerator
+    devices: Sequence[jax.Device] = ()
+    if compiles and name is not None:
+        num_devices = hosted.num_replicas * hosted.num_host_devices
+        devices = targets.describe_devices(name, num_devices)
+    with wrap_value_errors():
+        parts = cut_model(hosted, task, shapes)
+        estimator = StageEstimator(task, shapes, describe_device(name), devices=devices)
+        stages = estimator.estimate(hosted, parts)
+    time = estimate_pipeline_time(hosted, stages, machine) if machine else None
+    data = measure_data(session)
+    summary = describe_data(session)
+    return StageReport(hosted, stages, time, bool(devices), data, machine, summary)

@@ -1,0 +1,253 @@
+"""The layout of a run directory, for all who read or write one, with or without JAX.
+
+run.json        marks the directory as a run: name, length and stopping rule
+run.lock        held by rank 0 while it trains
+restarts.lock   held by a supervisor that has restarted its workers
+crash.json      cause of the last worker crash
+events.jsonl    changes to the set of hosts, or all that a coordinator saw and decided
+metrics.jsonl   training losses and evaluations
+sent.json       bytes sent in the last 24 hours, if the run has a daily quota
+privacy.json    the promise of a private run, and the steps that it has used
+site.json       at a site of a served run, its scheme's digest and its count of bytes
+audit.jsonl     there, who agreed to what, and all that has left
+presence.json   while `serve` or `join` runs, who is connected or waits
+masks.json      whether a served run is masked, and at a site the code of all sites
+inputs.json     preprocessing and pretrained-model files, for inference and export
+imported/       the files of a model that is a graph, without its weights
+checkpoints/    saved training states
+blocks/         checksums of the blocks read from large data files
+profile/        JAX's traces of a few steps, from `--profile`
+sites/          keys: a coordinator's, with its list of sites, or a site's own
+final-model/    at a stage of a served pipeline, a nested run with all stages' adapters
+last-copy/      at its coordinator, a nested run with the copy of the last step
+student-*/      nested runs that distill an ensemble
+"""
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from diamond.dsl.syntax.printer import format_term
+from diamond.dsl.vocabulary.evaluation import Patience
+from diamond.dsl.vocabulary.external_models.hugging_face import SINGLE_FILE
+from diamond.dsl.vocabulary.external_models.imported import (
+    GRAPH_FILE,
+    KEPT_FOLDER,
+    MAX_FILE_BYTES,
+)
+from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.storage.visibility import refresh
+from diamond.runtime.failures import wrap_os_errors
+
+CRASH_FILE = "crash.json"
+EVENTS_FILE = "events.jsonl"
+MANIFEST_FILE = "MANIFEST.json"
+RUN_INFO_FILE = "run.json"
+METRICS_FILE = "metrics.jsonl"
+LEDGER_FILE = "sent.json"
+SENT_RECORD_FILE = ".sent"  # In the local copy of a bucket: what the bucket has.
+PRIVACY_FILE = "privacy.json"
+INPUTS_FILE = "inputs.json"
+PIN_FILE = "pretrained.json"
+# A sweep keeps its journal beside the run directories of its numbered trials.
+JOURNAL_FILE, TRIAL_PREFIX = "journal.jsonl", "trial-"
+# In a checkpoint's metadata: lines that say what leaves a site, for reports.
+DISCLOSURES = "leaves_a_site"
+# There too: true if `train.archive` keeps it for good, and the run's first step if the
+# run has branched from another one.
+ARCHIVED, BRANCHED_AT = "archived", "branched_at"
+# A branch also records a digest of the checkpoint that it has started from.
+BRANCHED_FROM = "branched_from"
+# A site that is one stage of a served pipeline records the index of that stage.
+STAGE = "stage"
+# Its coordinator's copy of all stages records the replica that has trained it.
+COPIED_REPLICA = "copied_replica"
+MAX_INPUTS_BYTES = 256 * 2**20
+# A file takes about 200 bytes of a manifest, so this is enough for 40 TB in a bucket.
+MAX_MANIFEST_BYTES = 2**30
+# Recent checkpoints to retain. The older one is a fallback if the newest is corrupt.
+MAX_TO_KEEP = 2
+
+
+def format_step_name(step: int) -> str:
+    """Returns the name of a checkpoint's directory."""
+    return f"step-{step:08}"
+
+
+def parse_step_name(name: str) -> int | None:
+    """Returns the step whose directory has exactly this name, or None.
+
+    Example:
+        >>> parse_step_name("step-00000100"), parse_step_name("step-100")
+        (100, None)
+    """
+    digits = name.removeprefix("step-")
+    if digits.isdecimal() and name == format_step_name(int(digits)):
+        return int(digits)
+    return None
+
+
+def split_checkpoint(path: Path) -> tuple[Path, int | None]:
+    """Returns the run and the step of a checkpoint's path, or any other path and None.
+
+    Example:
+        >>> split_checkpoint(Path("runs/a/checkpoints/step-00000100"))
+        (PosixPath('runs/a'), 100)
+    """
+    step = parse_step_name(path.name) if path.parent.name == "checkpoints" else None
+    return (path, None) if step is None else (path.parent.parent, step)
+
+
+@dataclass(frozen=True, slots=True)
+class RunDirectory:
+    """Paths within a run directory. Constructing one neither creates nor locks it."""
+
+    path: Path
+
+    @property
+    def metrics(self) -> Path:
+        """Path of the metrics log."""
+        return self.path / METRICS_FILE
+
+    @property
+    def checkpoints(self) -> Path:
+        """Directory with one subdirectory per saved step."""
+        return self.path / "checkpoints"
+
+    @property
+    def blocks(self) -> Path:
+        """Directory with the checksums of streamed data files."""
+        return self.path / "blocks"
+
+    @property
+    def profile(self) -> Path:
+        """Directory with the traces of `--profile`."""
+        return self.path / "profile"
+
+    @property
+    def final_model(self) -> "RunDirectory":
+        """The nested run in which a stage keeps the adapters of the whole pipeline."""
+        return RunDirectory(self.path / "final-model")
+
+    @property
+    def last_copy(self) -> "RunDirectory":
+        """The nested run in which a pipeline's coordinator keeps its last step.
+
+        In `checkpoints`, that copy would replace or hide the final model.
+        """
+        return RunDirectory(self.path / "last-copy")
+
+    def list_saved_steps(self) -> tuple[int, ...]:
+        """Returns the complete checkpoint steps, oldest first, unverified."""
+        manifests = self.checkpoints.glob(f"step-*/{MANIFEST_FILE}")
+        steps = (parse_step_name(path.parent.name) for path in manifests)
+        return tuple(sorted(step for step in steps if step is not None))
+
+    def peek_at_meta(self, step: int) -> Any:
+        """Returns a checkpoint's metadata, unverified. `read_manifest` needs JAX.
+
+        Raises:
+            OSError: If the manifest cannot be read.
+            ValueError: If it is no JSON. Other JSON gives `KeyError` or `TypeError`.
+        """
+        directory = self.checkpoints / format_step_name(step)
+        data = files.read_regular(directory, MANIFEST_FILE, MAX_MANIFEST_BYTES)
+        return parse_json(data)["meta"]
+
+    def is_archived(self, step: int) -> bool:
+        """Returns whether a checkpoint's manifest says that it is kept for good.
+
+        Raises:
+            OSError: If the manifest is there, but cannot be read.
+        """
+        try:
+            return self.peek_at_meta(step)[ARCHIVED] is True
+        except (FileNotFoundError, ValueError, KeyError, TypeError):
+            return False
+
+    def find_old_format(self) -> int | None:
+        """Returns 1 to 4 if the run reads its data by the rules of that format."""
+        formats = [contents.get("format") for contents in self._read_descriptions()]
+        return next((number for number in (1, 2, 3, 4) if number in formats), None)
+
+    def holds_fp32(self) -> bool:
+        """Returns whether the run has checkpoints, with all parameters in fp32."""
+        with contextlib.suppress(KeyError, TypeError, AttributeError):
+            dtypes = {
+                leaf["dtype"]
+                for contents in self._read_descriptions()
+                for leaf in contents.get("leaves", ())
+                if "params" in leaf["name"].split("/")[:2]
+            }
+            return dtypes == {"float32"}
+        return False
+
+    def _read_descriptions(self) -> Iterator[dict[str, Any]]:
+        """Yields the contents of the checkpoints' manifests and of `inputs.json`."""
+        refresh(self.path)
+        # Checkpoints go first: `inputs.json` has the format before they are deleted.
+        for path in (
+            *self.checkpoints.glob(f"step-*/{MANIFEST_FILE}"),
+            self.path / INPUTS_FILE,
+        ):
+            # Damage is reported by those who need the rest of the file.
+            with contextlib.suppress(OSError, ValueError, TypeError):
+                data = files.read_regular(path.parent, path.name, MAX_INPUTS_BYTES)
+                yield check_type(dict, parse_json(data))
+
+    def write_info(
+        self,
+        name: str,
+        steps: int | None = None,
+        stop: Patience | None = None,
+        num_members: int | None = None,
+    ) -> None:
+        """Records the run's name, length and stopping rule for `diamondc status`.
+
+        `num_members` is the number of ranks of a run with a coordinator.
+
+        Raises:
+            SetupError: If writing fails.
+        """
+        info: dict[str, Any] = {"scheme": name}
+        if steps is not None:
+            info["steps"] = steps
+        if stop is not None:
+            info["stop"] = format_term(stop)
+        if num_members is not None:
+            info["members"] = num_members
+        text = json.dumps(info) + "\n"
+        with wrap_os_errors(f"{self.path} cannot be used: `{RUN_INFO_FILE}`"):
+            files.write_atomic(self.path, RUN_INFO_FILE, text.encode())
+
+    def write_inputs(
+        self, inputs: Mapping[str, Any], model_files: Mapping[str, bytes] | None = None
+    ) -> None:
+        """Saves `Session.inputs` and `Session.model_files`, unless they are empty.
+
+        Raises:
+            SetupError: If writing fails.
+        """
+        folder = self.path / KEPT_FOLDER
+        if model_files or (model_files is not None and (folder / GRAPH_FILE).exists()):
+            with wrap_os_errors(f"{folder} cannot be written"):
+                files.make_directory(folder)
+                if (folder / SINGLE_FILE).exists():  # Diamond has not put it there.
+                    raise OSError("it has a model's weights: move it out of the run")
+                for name, data in model_files.items():
+                    files.write_atomic(folder, name, data)
+                # A start that saved no checkpoint may have had another model.
+                for name in MAX_FILE_BYTES.keys() - model_files.keys():
+                    (folder / name).unlink(missing_ok=True)
+        if inputs:
+            text = json.dumps(inputs) + "\n"
+            with wrap_os_errors(f"{self.path / INPUTS_FILE} cannot be written"):
+                files.write_atomic(self.path, INPUTS_FILE, text.encode())
+
+    def student_dir(self, step: int) -> Path:
+        """Returns the run directory for distilling the ensemble saved at `step`."""
+        return self.path / f"student-{step:08}"

@@ -1,0 +1,200 @@
+"""Finds the model of `--model`, and makes its small files available to a project.
+
+The model is of a built-in family, already imported, or yet to be imported. Each case
+becomes a `BaseModel`, whose size follows from its config, from its graph, or from the
+sizes of its files. No weights are read.
+"""
+
+import contextlib
+import math
+import os
+import shutil
+from dataclasses import dataclass
+from pathlib import Path
+
+from diamond.dsl.vocabulary import Transformer
+from diamond.dsl.vocabulary.external_models.hugging_face import (
+    read_config,
+    read_settings,
+)
+from diamond.dsl.vocabulary.external_models.hugging_face_keys import (
+    UnsupportedModelError,
+)
+from diamond.dsl.vocabulary.external_models.imported import GRAPH_FILE
+from diamond.dsl.vocabulary.external_models.names import HubModel
+from diamond.dsl.vocabulary.external_models.quantization import find_format
+from diamond.runtime.base.system.notes import NoteFn
+from diamond.runtime.cli.new_sites import (
+    CONTEXT,
+    find_model_folder,
+    is_on_hub,
+    locate_import,
+)
+from diamond.runtime.extensions.external_models.hub.client import resolve_model
+from diamond.runtime.extensions.external_models.hub.folder import fetch_small_files
+from diamond.runtime.extensions.external_models.imported.folder import read_folder
+from diamond.runtime.extensions.external_models.imported.open import read_graph
+from diamond.runtime.extensions.external_models.pretrained.hugging_face_params import (
+    map_params,
+)
+from diamond.runtime.failures import SetupError
+
+MAX_CONTEXT = 8192
+# These are the bytes of a weight, by the format of a download. Four bits have scales.
+WEIGHT_BYTES = {None: 2, "fp8": 1, "nf4": 4.5 / 8, "mxfp4": 4.25 / 8}
+_GENERATORS = ("ForCausalLM", "ForConditionalGeneration", "LMHeadModel")
+
+
+@dataclass(frozen=True, kw_only=True)
+class BaseModel:
+    """A pretrained model, as far as it is known without reading its weights.
+
+    Attributes:
+        path: The folder that has its config and its tokenizer.
+        folder: The folder that the scheme names, relative to the project.
+        hub: Its repository and commit, if it comes from the Hub.
+        num_parameters: Its size, which is only guessed before an import.
+        format: That of a quantized download, or None.
+        max_context: The longest row to train on.
+        packs: Whether several conversations may share a row.
+        is_imported: Whether the scheme has `model imported`.
+        needs_import: Whether `diamondc import` has yet to write `folder`.
+        import_bytes: The size of the weights that it then reads.
+    """
+
+    path: Path
+    folder: str
+    hub: HubModel | None
+    num_parameters: float
+    format: str | None
+    max_context: int
+    packs: bool = True
+    is_imported: bool = False
+    needs_import: bool = False
+    import_bytes: int = 0
+
+    @property
+    def has_fixed_context(self) -> bool:
+        """Whether an import has settled that a row has `max_context` tokens."""
+        return self.is_imported and not self.needs_import
+
+    @property
+    def may_quantize(self) -> bool:
+        """Whether NF4 would make the weights smaller."""
+        return WEIGHT_BYTES[self.format] > WEIGHT_BYTES["nf4"]
+
+
+def open_model(
+    name: str, project: Path, undo: contextlib.ExitStack, note: NoteFn
+) -> BaseModel:
+    """Returns the model of `--model`, and has `undo` remove what this has written.
+
+    Raises:
+        SetupError: If the model cannot be tuned.
+        DataError: If the Hub does not supply it.
+    """
+    hub = None
+    if is_on_hub(name):
+        hub = resolve_model(name, note)
+        path = project / str(hub)
+        for each in (path.parent, path):
+            if not os.path.lexists(each):
+                undo.callback(shutil.rmtree, each, ignore_errors=True)
+        download = fetch_small_files(hub, path, note)
+        num_bytes = sum(download.files[x].size for x in download.list_weights())
+    else:
+        path = find_model_folder(name)
+        num_bytes = sum(x.stat().st_size for x in path.glob("model*.safetensors"))
+    try:
+        if os.path.lexists(path / GRAPH_FILE):
+            return _describe_import(path, project)
+        try:
+            model = Transformer(**read_settings(path))
+        except UnsupportedModelError:
+            note("this model has to be imported first, as the next steps show")
+            return _describe_download(path, project, hub, num_bytes)
+        sizes = (len(x.hf_names) * math.prod(x.hf_shape) for x in map_params(model))
+        return BaseModel(
+            path=path,
+            folder=_link_folder(path, project, undo),
+            hub=hub,
+            num_parameters=sum(sizes),
+            format=find_format(read_config(path)),
+            max_context=min(_read_context(path), MAX_CONTEXT),
+            packs=model.positions != "learned",
+        )
+    except (ValueError, TypeError) as error:
+        raise SetupError(f"--model: {error}") from None
+
+
+def _describe_import(path: Path, project: Path) -> BaseModel:
+    folder = locate_import(path, project)
+    about = read_folder(path)
+    tensors = read_graph(path).tensors.values()
+    return BaseModel(
+        path=path,
+        folder=folder,
+        hub=None,
+        num_parameters=sum(math.prod(x.shape) for x in tensors if x.value is None),
+        format=find_format(read_config(path)),
+        max_context=about.length,
+        packs=about.packs,
+        is_imported=True,
+    )
+
+
+def _describe_download(
+    path: Path, project: Path, hub: HubModel | None, num_bytes: int
+) -> BaseModel:
+    """Describes a model that has yet to be imported, by the size of its weights."""
+    config = read_config(path)
+    classes = config.get("architectures") or _GENERATORS
+    is_causal = any(str(name).endswith(_GENERATORS) for name in classes)
+    if not is_causal or config.get("is_encoder_decoder"):
+        raise ValueError("only a causal language model can be tuned on conversations")
+    if not num_bytes:
+        raise ValueError(
+            f"{path} has no weights to import: download them, or give the model's name "
+            "on the Hub"
+        )
+    stored = find_format(config)
+    is_wide = "float32" in (config.get("dtype"), config.get("torch_dtype"))
+    return BaseModel(
+        path=path,
+        folder=find_free_name(project, "base"),
+        hub=hub,
+        num_parameters=num_bytes / (4 if is_wide else WEIGHT_BYTES[stored]),
+        format=stored,
+        max_context=min(_read_context(path), CONTEXT),
+        is_imported=True,
+        needs_import=True,
+        import_bytes=num_bytes,
+    )
+
+
+def _read_context(path: Path) -> int:
+    """Returns the longest row for which a model was made."""
+    config = read_config(path)
+    stated = config.get("max_position_embeddings") or config.get("n_positions")
+    return int(stated or CONTEXT)
+
+
+def _link_folder(path: Path, project: Path, undo: contextlib.ExitStack) -> str:
+    """Returns a folder's name in the project, which gets a link to one outside it."""
+    inside = Path(os.path.relpath(path, project))
+    if ".." not in inside.parts:
+        return inside.as_posix()
+    link = project / find_free_name(project, "base")
+    link.symlink_to(path.resolve())
+    undo.callback(link.unlink)
+    return link.name
+
+
+def find_free_name(project: Path, stem: str) -> str:
+    """Returns `stem`, with a number if the project has something of that name."""
+    name = stem
+    number = 1
+    while os.path.lexists(project / name):
+        number += 1
+        name = f"{stem}{number}"
+    return name

@@ -1,0 +1,71 @@
+"""Tells the user what was odd in a corpus, and decides whether attention is masked."""
+
+from collections.abc import Sequence
+
+from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.vocabulary.data import Text
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data import old_formats
+from diamond.runtime.core.data.corpus import store
+from diamond.runtime.core.data.options import ReadOptions
+
+# Up to this share of each kind of document is taken to merely mention the separator.
+# The share of plain files is lower, since one of them may be much of the corpus.
+MENTIONS = {"record": 0.5, "plain": 0.1}
+
+
+def report_cases(
+    shards: Sequence[store.Shard], config: Text, options: ReadOptions
+) -> bool:
+    """Logs what the encoder has noticed, and returns whether to mask attention.
+
+    Attention is normally cut at each separator, so that documents do not see each
+    other. The model cannot tell a separator inside a document from one at its end. If a
+    few documents mention it, only they are cut in two. If many have it, it is part of
+    their form, as between a question and its answer, and attention is not cut at all.
+    """
+    log, cases = options.log, store.merge_tallies(shards)
+    if case := cases.get("bytes"):
+        count = format_count(case[0], "file")
+        log(f"{case[1]}{case[2]}; training on the raw bytes of {count} of this kind")
+    if case := cases.get("empty"):
+        total = case[0] + cases.get("record", (0,))[0]
+        fact = f"left out {case[0]:,} of {total:,} records without text"
+        note = f"{fact} (first: {case[1]}, {case[2]})"
+        # If most records lack text, they probably have it in another field.
+        log(as_warning(note) if 2 * case[0] > total else note)
+    if case := cases.get("invalid"):
+        count = format_count(case[0], "broken record")
+        log(as_warning(f"left out {count} (first: {case[1]}, {case[2]})"))
+    problems = {
+        "chats": "has conversations, which `data text` learns as JSON, with braces and "
+        "quotes: use `data chats`",
+        "markup": "is learned as it is written, with its quotes and commas: if it has "
+        "records, name the field that has their text, as in `field = content`",
+    }
+    if config.separator is None:
+        needs = "`separator`" if config.tokenizer else "`tokenizer` and `separator`"
+        problems["record"] = f"has documents that run into each other: set {needs}"
+    for kind, problem in problems.items():
+        if case := cases.get(kind):
+            log(as_warning(f"{case[1]} {problem}"))
+    if config.split_files or not (case := cases.get("split")):
+        return True
+    num_split, path, place = case
+    fact = f"`{config.separator}` occurs inside {path}{place and ', '}{place}"
+    if options.rules.reads_raw_text:
+        old_formats.warn(log, f"attention is cut where the separator {fact}")
+        return True
+    few = sum(share * cases.get(kind, (0,))[0] for kind, share in MENTIONS.items())
+    if num_split <= few and not options.rules.omits_first_tokens:
+        count = format_count(num_split, "document")
+        log(as_warning(f"the separator {fact}, and cuts attention within {count}"))
+        return True
+    warning = as_warning(
+        f"the separator {fact}, so attention is not cut at any separator, "
+        "which could hide a question from its answer: set `separator` to a token that "
+        "the files do not contain, or `split_files = true` if it divides a file into "
+        "unrelated documents"
+    )
+    log(warning)
+    return False

@@ -1,0 +1,101 @@
+"""Chooses the files of a corpus and their encoder, for a run and for `tokenize`."""
+
+import itertools
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from diamond.dsl.vocabulary.data import Text, TextSource
+from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.core.data.corpus import documents, old_runs, token_files
+from diamond.runtime.core.data.corpus.encoder import TextEncoder, Vocabulary, cut_record
+from diamond.runtime.core.data.corpus.sequence import Piece, TokenSequence
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.paths import find_files
+from diamond.runtime.core.data.patterns import drop_side_files
+from diamond.runtime.failures import DataError
+
+NUM_PROBED_DOCUMENTS = 100
+MAX_FINAL_ZEROS = 4096  # No text has so many equal tokens in a row.
+# These are the files of each source, and the field that has their records' text.
+Files = dict[str, tuple[list[Path], str | None]]
+
+
+def find_corpora(config: Text, options: ReadOptions) -> tuple[Files, Files]:
+    """Returns the sources and the held-out files by name, and opens none of them."""
+    root = options.root
+
+    def find(terms: str | Sequence[TextSource]) -> Files:
+        if not isinstance(terms, str):
+            return {
+                x.name: (find(x.files)[""][0], x.field or config.field) for x in terms
+            }
+        if options.rules.reads_raw_text:
+            return {"": (old_runs.find_raw_files(root, terms, options.log), None)}
+        paths = find_files(root, terms, skips_hidden=True)
+        if not options.rules.misreads_tools:
+            paths = drop_side_files(paths)
+        return {"": (paths, config.field)}
+
+    # All patterns are checked before any file is tokenized, which may take hours.
+    sources = find(config.files or config.sources)
+    held_out = {} if isinstance(config.held_out, int | float) else find(config.held_out)
+    trained = {path for paths, _ in sources.values() for path in paths}
+    if shared := trained & {path for paths, _ in held_out.values() for path in paths}:
+        raise DataError(f"{min(shared)} is also held out: narrow `files`")
+    owners = Counter(path for paths, _ in sources.values() for path in paths)
+    if config.held_out and not held_out and max(owners.values(), default=0) > 1:
+        raise DataError(
+            f"{owners.most_common(1)[0][0]} is in two sources, so one would train on "
+            "what the other holds out: narrow their `files`, or hold out other files"
+        )
+    return sources, held_out
+
+
+def find_input(
+    path: Path, vocabulary: Vocabulary, options: ReadOptions
+) -> Path | Piece:
+    """Returns a local file's tokens, or its path if it must go through the encoder."""
+    is_old = options.rules.misreads_tools
+    if (piece := token_files.find_tokens(path, is_old=is_old)) is None:
+        return path
+    end = TokenSequence([piece[max(piece.size - MAX_FINAL_ZEROS, 0) :]]).to_array()
+    if len(end) == MAX_FINAL_ZEROS and not end.any():
+        warning = as_warning(
+            f"{path} ends in at least {MAX_FINAL_ZEROS:,} zeros, which are learned as "
+            "tokens: if the program that wrote it was interrupted, write it again"
+        )
+        options.log(warning)
+    has_separator = None not in (vocabulary.tokenizer, vocabulary.separator)
+    if has_separator and token_files.has_index(path) and not is_old:
+        first = itertools.islice(token_files.read_indexed(piece), NUM_PROBED_DOCUMENTS)
+        lists = [document.tokens or [] for document in first if document.is_last]
+        # Documents that all end alike have an end token, even if the user names
+        # another.
+        has_ends = len({tokens[-1] for tokens in lists}) <= 1
+        if not has_ends and all(vocabulary.separator not in x for x in lists):
+            return path
+    return piece
+
+
+def make_encoder(
+    vocabulary: Vocabulary, config: Text, field: str | None, is_old: bool = False
+) -> TextEncoder:
+    """Returns the encoder of one source. `is_old` is the rule `omits_first_tokens`."""
+    drops = config.invalid == "drop"
+
+    def read(path: Path) -> Iterator[documents.Passage]:
+        if token_files.has_index(path) and (piece := token_files.find_tokens(path)):
+            return token_files.read_indexed(piece)
+        if documents.has_records(path, field):
+            whole = documents.read_records(
+                path, field or documents.DEFAULT_FIELD, drops
+            )
+            return whole if is_old else (part for x in whole for part in cut_record(x))
+        needs_utf8 = vocabulary.tokenizer is not None
+        return documents.read_plain(
+            path, needs_utf8=needs_utf8, cut=documents.cut_passages
+        )
+
+    how = repr((field, drops))
+    return TextEncoder(vocabulary, read, how, is_old, config.split_files)

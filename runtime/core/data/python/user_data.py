@@ -1,0 +1,380 @@
+"""Implements `diamond.dataset`, for Python programs that bring their own data.
+
+The data is hashed so that a run cannot be resumed on different data: arrays completely,
+a map-style dataset by its length and a sample, and a function by the batch of step 0.
+"""
+
+import hashlib
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from numbers import Real
+from typing import Any
+
+import jax
+import numpy as np
+
+from diamond.compiler.program.batches import cast_exactly, count_examples
+from diamond.compiler.program.evaluation import check_example_shapes
+from diamond.compiler.step.batch_tree import Template, flatten_batch, make_template
+from diamond.dsl.vocabulary.partition import Files, Partition
+from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.dataset import (
+    CONTENTS_KEY,
+    Batch,
+    Fingerprint,
+    select_rows,
+)
+from diamond.runtime.core.data.python.user_arrays import (
+    FORMS,
+    Forms,
+    add_masks,
+    complete_forms,
+    convert_columns,
+    make_forms,
+)
+from diamond.runtime.core.data.python.user_datasets import (
+    Dtypes,
+    FunctionDataset,
+    UserDataset,
+    choose_dtypes,
+)
+from diamond.runtime.core.data.python.user_rows import (
+    Rows,
+    find_template,
+    index_rows,
+    is_map_style,
+    open_rows,
+    scan_rows,
+)
+from diamond.runtime.core.data.sampling import make_permutation, split_held_out
+from diamond.runtime.core.data.sites.partition import partition_dataset, to_rows
+from diamond.runtime.failures import DataError
+
+NUM_HASHED_EXAMPLES = 64
+
+
+def dataset(
+    source: Any,
+    *,
+    batch: int | None = None,
+    held_out: Any = 0.0,
+    seed: int = 0,
+    classes: int | None = None,
+    pad_to: Mapping[Any, int] | None = None,
+    partition: Partition | None = None,
+    sites: int | None = None,
+) -> UserDataset:
+    """Creates a dataset for `diamond.run` from arrays, a dataset or a function.
+
+    The loss receives batches with the structure and the types of `source`. Only 64-bit
+    numbers are narrowed to 32 bits, unless the scheme's precision is fp64.
+
+    A data frame that you pass alone becomes a dict of its columns. One inside a tuple
+    or a dict, as in `(frame, labels)`, becomes a matrix, and later frames are matched
+    to its columns by name. Held-out data is kept in memory.
+
+    A sequence that exceeds its length in `pad_to` is refused, and never cut. Name a
+    nested array as `"text/ids"`.
+
+    At most 20,000 examples or 64 MiB are checked at the start. A later example that
+    fails stops the run with a checkpoint.
+
+    Args:
+        source: One of three forms. Arrays with one row per example, in any tree of
+            dicts and tuples, or a data frame. An object with `__len__` and
+            `__getitem__`, such as a list or a dataset of PyTorch, Hugging Face or
+            Grain, whose examples are stacked. Both are reshuffled every epoch. Or a
+            function `step -> batch`, which must be deterministic, so that a resumed run
+            sees the same data. Batches are read in a background thread.
+        batch: Global batch size. Required, except for a function, which decides it.
+        held_out: Arrays or a dataset to evaluate on or, unless `source` is a function,
+            the fraction of its examples to set aside.
+        seed: Shuffling seed.
+        classes: Number of classes in `y`, or vocabulary size, for built-in models. It
+            is inferred from arrays if `y` is a vector of non-negative integers.
+        pad_to: A length for each array whose examples vary in their first dim, such as
+            `{"tokens": 64}`. A batch has a `diamond.Padded` in the place of each.
+        partition: How to deal the examples to sites, such as `diamond.Dirichlet()`.
+        sites: The number of those sites, as in the scheme's mesh.
+
+    Raises:
+        ValueError: If an array is not numeric, is empty, differs in length from the
+            others, or has numbers that 32 bits cannot hold, or if an argument does not
+            apply to this kind of source.
+        DataError: If `batch` exceeds the size of the training set.
+
+    Example:
+        >>> import diamond
+        >>> table = {"x": np.ones((8, 2)), "y": np.arange(8)}
+        >>> diamond.dataset(table, batch=4).batch_at(0)["x"].shape
+        (4, 2)
+        >>> data = diamond.dataset(lambda step: {"x": np.full((4, 2), step)})
+        >>> data.batch_at(3)["x"][0].tolist()
+        [3, 3]
+        >>> data = diamond.dataset([{"ids": [5, 6]}], batch=1, pad_to={"ids": 3})
+        >>> data.batch_at(0)["ids"].mask.tolist()
+        [[True, True, False]]
+    """
+    if partition is not None or sites is not None:
+        is_dealt = isinstance(partition, Partition) and partition != Files()
+        if not (partition and is_dealt and isinstance(sites, int) and sites > 0):
+            raise ValueError(
+                "write both, as in `partition=diamond.Even(), sites=4`; for a site's "
+                "own files, use `partition = files` with a `@diamond.data` function"
+            )
+        whole = dataset(
+            source=source,
+            batch=batch,
+            seed=seed,
+            held_out=held_out,
+            classes=classes,
+            pad_to=pad_to,
+        )
+        dealt = partition_dataset(to_rows(whole), partition, sites)
+        digests = {**whole.fingerprint.digests, "data.sites": f"{sites}, {partition}"}
+        dealt = replace(dealt, fingerprint=replace(whole.fingerprint, digests=digests))
+        return UserDataset(dealt, whole.template, whole.source_dtypes)
+    fraction: Any = 0.0
+    other = None if isinstance(held_out, Mapping) and not held_out else held_out
+    if isinstance(held_out, Real | None):
+        fraction, other = 0.0 if held_out is None else held_out, None
+        if not 0 <= fraction < 1:
+            raise ValueError(f"`held_out` must be a fraction below 1, not {held_out}")
+    if callable(source):
+        if batch is not None or fraction:
+            raise ValueError(
+                "a function source determines the batch size and cannot be split: omit "
+                "`batch`, and pass `held_out` as arrays"
+            )
+        return _open_function(source, other, classes, pad_to)
+    template = find_template(source, "the data")
+    if batch is None:
+        raise ValueError("arrays need `batch`, the number of examples per step")
+    if not isinstance(batch, int | np.integer) or batch < 1:
+        raise ValueError(f"`batch` must be a number of examples, not {batch!r}")
+    columns = {} if is_map_style(source) else flatten_batch(template, source)
+    forms = make_forms(template, pad_to, columns)
+    rows = open_rows(source, template, forms, "the data")
+    sample = rows.arrays or scan_rows(rows)
+    source_dtypes, narrowed = _narrow(sample)
+    dtypes = choose_dtypes(source_dtypes)
+    # These settings determine the batches, so they must also match on resume.
+    settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
+    hashed = narrowed if rows.arrays else _select_repeatable(rows)
+    fingerprint = _make_fingerprint(hashed, settings, complete_forms(forms, sample))
+    if count_examples(sample) == rows.count:
+        classes = classes or _count_classes(sample)
+    train_rows, held_out_rows = split_held_out(rows.count, fraction)
+    # A map-style dataset has no arrays here, so `shuffled` only supplies its row
+    # numbers.
+    arrays = rows.arrays or {}
+    shuffled = ArrayDataset(
+        arrays, train_rows, held_out_rows, batch, seed, classes, fingerprint, dtypes
+    )
+    padded_template = add_masks(template, forms)
+    if rows.arrays and other is None:
+        return UserDataset(shuffled, padded_template, source_dtypes)
+
+    shapes = {name: (batch, *array.shape[1:]) for name, array in sample.items()}
+
+    def read_batch(step: int, part: slice) -> Batch:
+        numbers = shuffled.find_rows(step, part)
+        return _check_batch(lambda: rows.read(numbers), shapes, step, len(numbers))
+
+    if len(held_out_rows):
+        held_out_batch = _check_held_out(rows.read(held_out_rows), narrowed)
+    else:
+        held_out_batch = _read_held_out(other, template, forms, narrowed)
+    flat = FunctionDataset(
+        read_batch,
+        held_out_batch,
+        shapes,
+        dtypes,
+        fingerprint,
+        len(train_rows),
+        classes,
+    )
+    index = partial(index_rows, shuffled, rows, held_out_batch)
+    return UserDataset(flat, padded_template, source_dtypes, index)
+
+
+def _open_function(
+    function: Callable[[int], Any],
+    held_out: Any,
+    classes: int | None,
+    pad_to: Mapping[Any, int] | None,
+) -> UserDataset:
+    first = function(0)
+    template = make_template(first)
+    forms = make_forms(template, pad_to, flatten_batch(template, first))
+
+    def convert(batch: Any) -> Batch:
+        return convert_columns(flatten_batch(template, batch, "it"), forms)
+
+    first_batch = convert(first)
+    num_rows = count_examples(first_batch)
+    source_dtypes, narrowed = _narrow(first_batch)
+    shapes = {name: array.shape for name, array in narrowed.items()}
+
+    def read_batch(step: int, rows: slice) -> Batch:
+        batch = function(step)
+        return select_rows(
+            _check_batch(lambda: convert(batch), shapes, step, num_rows), rows
+        )
+
+    flat = FunctionDataset(
+        read_batch,
+        _read_held_out(held_out, template, forms, narrowed),
+        shapes,
+        choose_dtypes(source_dtypes),
+        _make_fingerprint(narrowed, {}, complete_forms(forms, first_batch)),
+        num_classes=classes,
+    )
+    return UserDataset(flat, add_masks(template, forms), source_dtypes)
+
+
+def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
+    """Returns the types of arrays, and the arrays in the types that JAX would use."""
+    source_dtypes = {name: array.dtype for name, array in arrays.items()}
+    dtypes = choose_dtypes(source_dtypes)
+    narrowed = {
+        name: cast_exactly(array, dtypes[name], f"`{name}`")
+        for name, array in arrays.items()
+    }
+    for name, array in arrays.items():
+        if array.dtype.kind == "f" and array.size and np.isnan(array.min()):
+            warn_user(
+                f"`{name}` has missing values (NaN): they make gradients NaN unless "
+                "the loss replaces them first, as with `jnp.nan_to_num`"
+            )
+        is_rounded = array.dtype == np.float64 and dtypes[name] == np.float32
+        if is_rounded and _loses_whole_numbers(array, narrowed[name]):
+            warn_user(
+                f"`{name}` has whole numbers, such as times or ids, that float32 "
+                "rounds: subtract an offset or scale them, unless the run is in fp64"
+            )
+    return source_dtypes, narrowed
+
+
+def _loses_whole_numbers(array: Any, rounded: Any) -> bool:
+    """Returns whether float32 has rounded a column that holds only whole numbers."""
+    # Up to 2^24, float32 has every integer.
+    if not array.size or not max(rounded.max(), -rounded.min()) >= 2**24:
+        return False
+    # Each column is judged separately, since the matrix may come from a data frame.
+    is_whole = (array == np.round(array)).all(axis=0)
+    return bool((is_whole & (array != rounded).any(axis=0)).any())
+
+
+def _check_batch(
+    read: Callable[[], Batch],
+    shapes: Mapping[str, tuple[int, ...]],
+    step: int,
+    num_rows: int,
+) -> Batch:
+    """Returns `read()`, or raises `DataError` so that the run saves its progress."""
+    try:
+        batch = read()
+    except ValueError as error:
+        raise DataError(f"the batch of step {step} cannot be read: {error}") from error
+    for name, array in batch.items():
+        expected = (num_rows, *shapes[name][1:])
+        mask = batch.get(f"{name.removesuffix('values')}mask")
+        if name.endswith("/values") and mask is not None and not mask.any():
+            batch[name] = np.zeros(expected)  # Empty lists do not show their dims.
+        elif array.shape != expected:
+            advice = "pad sequences with `pad_to`, or resize them"
+            if array.shape[1:] == expected[1:]:
+                advice = "drop a short last batch, or pass the dataset itself"
+            dtype = jax.dtypes.canonicalize_dtype(array.dtype)
+            raise DataError(
+                f"the batch of step {step} has `{name}` {dtype}{array.shape}, but the "
+                f"first had {expected}: {advice}"
+            )
+    return batch
+
+
+def _read_held_out(
+    source: Any, template: Template, forms: Forms, training: Batch
+) -> Batch:
+    if source is None:
+        return select_rows(training, slice(0))
+    find_template(source, "`held_out`")
+    rows = open_rows(source, template, forms, "`held_out`")
+    return _check_held_out(rows.arrays or rows.read(np.arange(rows.count)), training)
+
+
+def _check_held_out(batch: Batch, training: Batch) -> Batch:
+    shapes = {n: jax.ShapeDtypeStruct(x.shape, x.dtype) for n, x in training.items()}
+    check_example_shapes(batch, shapes, "`held_out`")
+    for name, array in batch.items():
+        cast_exactly(array, shapes[name].dtype, f"`{name}` of `held_out`")
+    return batch
+
+
+def _select_repeatable(rows: Rows) -> Batch:
+    """Returns arrays that identify a map-style dataset: a sample, and its length.
+
+    The sample is read twice. An array that differs between the two, as after a random
+    augmentation, is left out with a warning.
+    """
+    numbers = make_permutation(0, 2, rows.count)[:NUM_HASHED_EXAMPLES]
+    first, second = rows.read(numbers), rows.read(numbers)
+    varying = [
+        name for name in first if first[name].tobytes() != second[name].tobytes()
+    ]
+    if varying:
+        warn_user(
+            f"`{varying[0]}` of an example differs each time that it is read, so a "
+            "resumed run will not repeat an uninterrupted one exactly: seed random "
+            "transformations by the example's number"
+        )
+    stable = {name: array for name, array in first.items() if name not in varying}
+    return {**stable, "diamond.length": np.array([rows.count], np.int64)}
+
+
+def _count_classes(arrays: Batch) -> int | None:
+    """Returns `max(y) + 1` if `y` is a vector of class indices, and otherwise None."""
+    targets: Any = arrays.get("y")
+    if targets is None or targets.ndim != 1 or targets.dtype.kind not in "iu":
+        return None
+    return int(targets.max()) + 1 if targets.min() >= 0 else None
+
+
+def _make_fingerprint(
+    arrays: Batch, settings: Mapping[str, object], forms: Forms
+) -> Fingerprint:
+    items = sorted(arrays.items())
+    types = ", ".join(f"`{name}` {array.dtype}{array.shape}" for name, array in items)
+    digest = hashlib.sha256(types.encode())
+    for _, array in items:
+        digest.update(np.ascontiguousarray(array).view(np.uint8).data)
+    fields = {name: str(value) for name, value in settings.items()}
+    return Fingerprint(
+        {CONTENTS_KEY: digest.hexdigest(), **fields},
+        preprocessing={FORMS: {name: form._asdict() for name, form in forms.items()}},
+    )
+
+
+def infer_batch_shapes(batch: Mapping[str, Any]) -> dict[str, jax.ShapeDtypeStruct]:
+    """Returns the shapes and dtypes that a flat batch has inside `jax.jit`.
+
+    Raises:
+        ValueError: If the arrays are empty, not numeric, or differ in length.
+
+    Example:
+        >>> infer_batch_shapes({"x": np.ones((4, 2))})["x"].shape
+        (4, 2)
+    """
+    # JAX's arrays and shapes are not converted, since they may have no values in this
+    # process.
+    jax_types = jax.Array, jax.ShapeDtypeStruct, jax.core.ShapedArray
+    arrays = {
+        name: x if isinstance(x, jax_types) else convert_columns({name: x}, {})[name]
+        for name, x in batch.items()
+    }
+    count_examples(arrays)
+    dtypes = choose_dtypes({name: x.dtype for name, x in arrays.items()})
+    return {n: jax.ShapeDtypeStruct(x.shape, dtypes[n]) for n, x in arrays.items()}

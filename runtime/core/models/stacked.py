@@ -1,0 +1,93 @@
+"""Prepares models for pipeline parallelism.
+
+A pipeline shards a model by depth, so the parameters of all blocks must be stacked on a
+leading dim. `with_stacked_blocks` converts a model to this layout. "Variables" are
+non-parameter state such as dropout keys.
+"""
+
+from functools import partial
+from operator import itemgetter
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+
+from diamond.compiler.parallelism.stages.stacked_blocks import BlockOrder, map_blocks
+from diamond.compiler.plan import LAYERS
+from diamond.compiler.step.task import Params
+from diamond.runtime.core.models.functional import FunctionalModule
+from diamond.runtime.core.models.variables import VariableFunctions
+
+
+def with_stacked_blocks(model: FunctionalModule, order: BlockOrder) -> FunctionalModule:
+    """Wraps a model to store its block parameters and variables as stacked arrays.
+
+    `{"blocks": {"0": a, "1": b}}` becomes `{"blocks": stack(a, b)}`. The wrapper's
+    `merge` and `export` restore the original layout.
+
+    Args:
+        model: A model with a list `blocks` of identically shaped blocks.
+        order: The model's block index for each row of the stack, or None for padding.
+    """
+    path = model.block_use.path
+    stack = partial(map_blocks, partial(_stack_blocks, order), path=path)
+    unstack = partial(map_blocks, partial(_unstack_blocks, order), path=path)
+
+    def stack_dims(blocks: Params) -> Any:
+        # The logical dim name `LAYERS` marks the dim that the pipeline axis shards.
+        return jax.tree.map(
+            lambda names: (LAYERS, *names),
+            blocks["0"],
+            is_leaf=lambda node: isinstance(node, tuple),
+        )
+
+    variables = model.variables
+    return model._replace(
+        init=lambda key: stack(model.init(key)),
+        merge=lambda params: model.merge(unstack(params)),
+        export=lambda params: model.export(unstack(params)),
+        dims=map_blocks(stack_dims, model.dims, path),
+        variables=variables and _stack_variables(variables, stack, unstack, path),
+    )
+
+
+def _stack_variables(
+    inner: VariableFunctions, stack: Any, unstack: Any, path: str
+) -> VariableFunctions:
+    """Wraps each function to take and return stacked trees."""
+    # All blocks have the same structure, so the first stands for the stack.
+    are_statistics = map_blocks(itemgetter("0"), inner.are_statistics, path)
+    return VariableFunctions(
+        init=lambda key: stack(inner.init(key)),
+        merge=lambda params, tree, indices, axes: inner.merge(
+            unstack(params), unstack(tree), indices, axes
+        ),
+        read=lambda module, tree: stack(inner.read(module, unstack(tree))),
+        start_next_step=lambda tree: stack(inner.start_next_step(unstack(tree))),
+        are_statistics=are_statistics,
+    )
+
+
+def _stack_blocks(order: BlockOrder, blocks: Params) -> Any:
+    rows = [
+        jax.tree.map(jnp.zeros_like, blocks["0"])
+        if block_index is None
+        else blocks[str(block_index)]
+        for block_index in order
+    ]
+    return jax.tree.map(_stack_leaves, *rows)
+
+
+def _unstack_blocks(order: BlockOrder, stack: Params) -> Params:
+    return {
+        str(block_index): jax.tree.map(itemgetter(row), stack)
+        for row, block_index in enumerate(order)
+        if block_index is not None
+    }
+
+
+def _stack_leaves(*leaves: jax.Array) -> jax.Array:
+    # Stack flattened arrays. Otherwise XLA's partitioner propagates the experts'
+    # sharding to the attention initializers, and has to gather them again.
+    flat = jnp.stack([leaf.reshape(-1) for leaf in leaves])
+    return flat.reshape(len(leaves), *leaves[0].shape)

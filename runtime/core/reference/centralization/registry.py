@@ -1,0 +1,68 @@
+"""Dispatches a scheme's `centralization` clause to its NumPy reference.
+
+The clause selects how the model replicas along a mesh axis (the members) combine their
+values: by an all-reduce (mean, Adasum, majority vote or robust mean), through a
+parameter server, or by gossip. `reference.exchange` calls this module for one group of
+members at a time.
+"""
+
+from typing import Any
+
+from diamond.dsl.vocabulary import AllReduce, Gossip, Int8, ParameterServer, Sign, Term
+from diamond.runtime.core.reference import compression
+from diamond.runtime.core.reference.centralization import adasum, majority, robust
+from diamond.runtime.core.reference.centralization.masked import average_on_common_scale
+from diamond.runtime.core.reference.centralization.parameter_server import (
+    average_pushes,
+)
+from diamond.runtime.core.reference.centralization.topologies import mix_members
+from diamond.runtime.core.reference.context import ExchangeContext
+from diamond.runtime.core.reference.vectors import Leaves
+
+
+def exchange_group(
+    config: AllReduce | ParameterServer | Gossip,
+    codec: Term,
+    values: list[Leaves],
+    states: list[Any],
+    context: ExchangeContext,
+) -> tuple[list[Leaves], list[Any]]:
+    """Combines the members' values. Except under gossip, all get the same result.
+
+    Args:
+        config: The `centralization` clause.
+        codec: The codec that is active at this step.
+        values: Arrays to reduce, indexed `[member][leaf]`.
+        states: Each member's codec state.
+        context: Leaf paths and the inputs to the random seeds.
+
+    Returns:
+        Each member's resulting leaves, and each member's new codec state.
+
+    Example:
+        >>> import numpy as np
+        >>> from diamond.dsl.vocabulary import NoCompression
+        >>> values = [[np.ones(1)], [-np.ones(1)]]
+        >>> context = ExchangeContext("host", paths=("w",), index=0)
+        >>> exchange_group(AllReduce(), NoCompression(), values, [None, None], context)
+        ([[array([0.])], [array([0.])]], [None, None])
+    """
+    if isinstance(config, Gossip):
+        decoded, states = compression.push(codec, values, states, context)
+        return mix_members(config, codec, values, decoded, context.index), states
+    if isinstance(config, ParameterServer):
+        result, states = average_pushes(config, codec, values, states, context)
+    elif config.is_robust:
+        result, states = robust.reduce_robustly(config, codec, values, states, context)
+    elif config.reduce == "adasum":
+        result = adasum.reduce_pairwise(values)
+    elif config.reduce == "majority":
+        # The legality check rejects a majority vote with any other codec.
+        assert isinstance(codec, Sign)
+        result = majority.majority_vote(codec, values, context.paths)
+    elif config.masked and isinstance(codec, Int8):
+        result, states = average_on_common_scale(codec, values, states, context.paths)
+    else:
+        # `config.algorithm` (ring, tree, ...) only routes messages, so it is ignored.
+        result, states = compression.all_reduce(codec, values, states, context)
+    return [result] * len(values), states

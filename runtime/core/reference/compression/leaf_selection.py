@@ -1,0 +1,72 @@
+"""Selects the leaves that a reference codec compresses.
+
+A codec compresses the arrays (leaves) that model replicas send to each other, but
+usually not all of them. A leaf stays dense if:
+
+- its path matches a glob pattern in the codec's `exclude`,
+- it has fewer than 2 dims and the codec is not declared with `encodes_vectors`,
+- it is smaller than one block of `sign` or `onebit`, or
+- its `powersgd` factors would be at least half as large as the leaf itself.
+
+Dense leaves get the plain mean over the replicas.
+"""
+
+import math
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from typing import Any
+
+from diamond.dsl.vocabulary import OneBit, PowerSgd, Sign
+from diamond.dsl.vocabulary.queries.traits import VECTOR_CODECS
+from diamond.runtime.core.reference.vectors import Array, Leaves
+
+ONE_BIT_BLOCK = 1024  # Values per scale in `onebit`, which has no `block` argument.
+
+
+def find_compressed_leaves(
+    config: Any, leaves: Leaves, paths: Sequence[str]
+) -> list[int]:
+    """Returns the indices of the leaves that the codec compresses.
+
+    Args:
+        config: Codec settings from the scheme, for any codec but `none`.
+        leaves: One replica's arrays. Only the shapes are used.
+        paths: Slash-separated parameter path of each leaf.
+
+    Example:
+        >>> import numpy as np
+        >>> from diamond.dsl.vocabulary import Int8
+        >>> leaves, paths = [np.ones(2), np.ones((2, 3))], ["layer/b", "layer/w"]
+        >>> find_compressed_leaves(Int8(exclude=("*/w",)), leaves, paths)
+        [0]
+    """
+    return [
+        i for i, leaf in enumerate(leaves) if _is_compressed(config, leaf, paths[i])
+    ]
+
+
+def _is_compressed(config: Any, leaf: Array, path: str) -> bool:
+    if any(fnmatchcase(path, pattern) for pattern in config.exclude):
+        return False
+    if leaf.ndim < 2:
+        return isinstance(config, VECTOR_CODECS)
+    if isinstance(config, PowerSgd):
+        n, m = choose_matrix_shape(leaf.shape)
+        # The factors have shapes [n, rank] and [m, rank].
+        return 2 * min(config.rank, n, m) * (n + m) < n * m
+    if isinstance(config, Sign | OneBit):
+        block = config.block if isinstance(config, Sign) else ONE_BIT_BLOCK
+        return leaf.size >= block
+    return True
+
+
+def choose_matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:
+    """Collapses a shape of 2 or more dims to the `(n, m)` that minimizes n + m.
+
+    Example:
+        >>> choose_matrix_shape((3, 4, 8)), choose_matrix_shape((3, 7))
+        ((12, 8), (3, 7))
+    """
+    splits = range(1, len(shape))
+    candidates = [(math.prod(shape[:k]), math.prod(shape[k:])) for k in splits]
+    return min(candidates, key=sum)

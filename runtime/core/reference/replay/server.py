@@ -1,0 +1,208 @@
+"""Replays with the reference engine a run of actors that share a parameter server.
+
+N worker processes (actors) pull parameters and push gradients in real time. The event
+log records which versions each one read, so `diamondc replay` can recompute the run
+here. The log format calls ranks "places" and the ids of batch shards "lots".
+
+The model's *version* is the number of updates applied so far. Under a rule that allows
+stale gradients, every push is one update scaled by 1 / N, and N updates count as a
+step. Under `synchronous`, each step is one update with the mean of its pushes.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import jax
+import numpy as np
+
+from diamond.compiler.step.task import Task
+from diamond.dsl.vocabulary import (
+    AllReduce,
+    Asynchronous,
+    Hogwild,
+    Replicas,
+    Scheme,
+    StaleSynchronous,
+)
+from diamond.dsl.vocabulary.queries import members
+from diamond.runtime.core.reference import compression, jax_ops
+from diamond.runtime.core.reference.batches import Batch, add_example_indices
+from diamond.runtime.core.reference.context import ExchangeContext
+from diamond.runtime.core.reference.engine import ReferenceEngine
+from diamond.runtime.core.reference.replay.rounds import Event
+from diamond.runtime.core.reference.state import ReferenceState
+from diamond.runtime.core.reference.updates import apply_gradients, set_schedule_step
+from diamond.runtime.core.reference.vectors import (
+    Tree,
+    Vector,
+    average,
+    flatten,
+    get_layout,
+    join_leaves,
+    split_leaves,
+)
+
+
+class _Push(NamedTuple):
+    """One worker's contribution to an update."""
+
+    loss: float
+    grad: Vector  # Shape [num_params], after compensation and weighting.
+    # Non-parameter variables of the worker's replicas, before and after its pass.
+    old_variables: tuple[Tree, ...]
+    new_variables: tuple[Tree, ...]
+
+
+class ServerReplay:
+    """Recomputes a run from the order in which its server received pushes.
+
+    Args:
+        scheme: Declaration of the run. The workers span its outermost axis.
+        task: The model, loss and optimizer as pure functions.
+        read_shard: Maps a batch shard id to the examples for one gradient.
+    """
+
+    def __init__(self, scheme: Scheme, task: Task, read_shard: Callable[[int], Batch]):
+        self._replicas = members.find_outer_replicas(scheme)
+        self._read_shard = read_shard
+        self._rule = self._replicas.consistency
+        self._num_workers = scheme.mesh[0].size
+        self._num_shards = members.count_batch_shards(scheme)
+        is_stale = isinstance(self._rule, members.STALE_RULES)
+        self._updates_per_step = self._num_workers if is_stale else 1
+        self._seed = scheme.train.seed
+        # The engine simulates a single worker. This class applies the outermost axis's
+        # rule and codec itself, and inner axes average exactly.
+        scheme = members.replace_outer_replicas(scheme, Replicas(self._replicas.axis))
+        self._engine = ReferenceEngine(members.resize_members(scheme, 1), task)
+        self._version = 0
+        self._history = {0: self._engine.init(jax.random.key(self._seed))}
+        self._residuals: dict[int, Any] = {}  # Keyed by worker process.
+
+    @property
+    def params(self) -> Tree:
+        """The server's parameters after the last replayed update."""
+        return self._history[self._version].params[0]
+
+    def replay_events(self, events: Sequence[Event]) -> Iterator[list[list[float]]]:
+        """Replays `events`, yielding one `[loss]` per push for every server update.
+
+        Raises:
+            ValueError: If a logged push is staler than the rule allows.
+        """
+        # Index of the last event that reads each version, after which it is freed.
+        last_reads: dict[int, int] = {}
+        for index, event in enumerate(events):
+            last_reads |= dict.fromkeys(event.get("versions", ()), index)
+        pushes: dict[int, _Push] = {}
+        # Accepted pushes per live rank. A newcomer starts level with the slowest.
+        num_pushes: dict[int, int] = {}
+        for index, event in enumerate(events):
+            match event["event"]:
+                case "begun":
+                    num_pushes = dict.fromkeys(event["places"], 0)
+                case "joined":
+                    num_pushes[event["place"]] = min(num_pushes.values(), default=0)
+                case "lost":
+                    num_pushes.pop(event["place"], None)
+                case "dropped":
+                    self._compute_push(event)  # Discarded, but updates the residual.
+                case "pushed":
+                    self._check_staleness(event, num_pushes)
+                    num_pushes[event["place"]] += 1
+                    pushes[event["lot"]] = self._compute_push(event)
+                case "met":
+                    # A server update. Pushes are summed by shard id, not by arrival.
+                    applied = [pushes.pop(shard_id) for shard_id in sorted(pushes)]
+                    state = self._apply_pushes(applied)
+                    self._version += 1
+                    live = [v for v in self._history if last_reads.get(v, 0) > index]
+                    self._history = {v: self._history[v] for v in live}
+                    self._history[self._version] = state
+                    yield [[push.loss] for push in applied]
+
+    def _check_staleness(self, event: Event, num_pushes: dict[int, int]) -> None:
+        """Raises ValueError if a push exceeds the rule's `bound` or `max_staleness`."""
+        staleness = (self._version - min(event["versions"])) // self._updates_per_step
+        limit = 0
+        if isinstance(self._rule, Asynchronous | Hogwild):
+            limit = self._rule.max_staleness
+        elif isinstance(self._rule, StaleSynchronous):
+            # `stale_synchronous` limits a worker's lead over the slowest worker.
+            staleness = num_pushes[event["place"]] - min(num_pushes.values())
+            limit = self._rule.bound
+        if staleness > limit:
+            raise ValueError(
+                f"update {self._version} is {staleness} steps stale (limit: {limit})"
+            )
+
+    def _compute_push(self, event: Event) -> _Push:
+        """Recomputes a logged push and updates the worker's residual."""
+        shard_id = event["lot"]
+        pulls = [self._history[version] for version in event["versions"]]
+        # The leaves that the worker read are spread over its pulls round-robin.
+        by_leaf = zip(*(jax.tree.leaves(pull.params[0]) for pull in pulls), strict=True)
+        pulled = join_leaves([leaf[i % len(pulls)] for i, leaf in enumerate(by_leaf)])
+        batch = self._read_shard(shard_id)
+        if pulls[0].variables:
+            batch = add_example_indices(batch, shard_id % self._num_shards)
+        params = [pulled] * self._engine.num_members
+        losses, grads, state = self._engine.compute_gradients(pulls[0], params, batch)
+        grad = self._compress(average(grads), event["member"], shard_id)
+        # The server compensates for staleness and weights by the worker's data size.
+        match self._rule:
+            case Asynchronous(compensation="damped"):
+                missed_updates = self._version - event["versions"][0]
+                grad = grad / max(missed_updates / self._updates_per_step, 1)
+            case Asynchronous(compensation="dc", strength=strength):
+                # DC-ASGD: a Taylor step, with grad * grad in place of the Hessian.
+                grad = grad + strength * grad * grad * (flatten(self.params) - pulled)
+        config = self._replicas.centralization
+        if isinstance(config, AllReduce) and config.weights == "examples":
+            examples = self._engine.task.site_examples
+            grad = grad * (self._num_workers * examples[event["place"]] / sum(examples))
+        return _Push(float(np.mean(losses)), grad, pulls[0].variables, state.variables)
+
+    def _compress(self, grad: Vector, worker: int, shard_id: int) -> Vector:
+        """Returns a gradient as the server decodes it, and updates the residual."""
+        codec: Any = self._replicas.compression
+        layout = get_layout(self.params)
+        leaves = split_leaves(grad, layout)
+        # The shard id serves as the counter for rounding noise.
+        context = ExchangeContext(
+            self._replicas.axis, layout.paths, shard_id, seed=self._seed
+        )
+        if worker not in self._residuals:
+            self._residuals[worker] = [compression.init(codec, leaves, 1, context)]
+        [decoded], self._residuals[worker] = compression.push(
+            codec, [leaves], self._residuals[worker], context
+        )
+        return join_leaves(decoded)
+
+    def _apply_pushes(self, pushes: Sequence[_Push]) -> ReferenceState:
+        """Returns the server's next version, given the pushes of one update."""
+        old = self._history[self._version]
+        weight = 1 / self._updates_per_step
+        engine = self._engine
+        step = self._version // self._updates_per_step
+        state = old._replace(optimizer=set_schedule_step(old.optimizer, step))
+        grads = [average([push.grad for push in pushes])] * engine.num_members
+        state, _ = apply_gradients(
+            engine.scheme.train, engine.task, engine.axes, state, grads
+        )
+        # Scale the update rather than the gradient, which Adam would normalize.
+        pairs = zip(old.flat_params, state.flat_params, strict=True)
+        state = state.with_flat_params([x + weight * (y - x) for x, y in pairs])
+
+        def update_variable(current: Any, pulled: Any, *pushed: Any) -> Any:
+            # Statistics move by `weight` towards the workers' mean. Integer counters
+            # advance by one worker's increment.
+            if jax_ops.is_floating(current):
+                return current + weight * (average(pushed) - current)
+            return current + (pushed[0] - pulled)
+
+        new_variables = [push.new_variables for push in pushes]
+        variables = jax.tree.map(
+            update_variable, old.variables, pushes[0].old_variables, *new_variables
+        )
+        return state._replace(variables=variables)

@@ -1,0 +1,202 @@
+"""Computes which slice of each parameter every device of a model replica owns.
+
+The reference engine stores replicas unsharded. In the compiled program, however, a
+codec sees only one device's shard of each array (leaf), which affects its scales, top-k
+selection and so on. The engine therefore slices the leaves the same way before every
+exchange. Each parallelism strategy splits at most one dim evenly, in this order:
+
+    pipeline  the leading "layers" dim of stacked blocks
+    expert    the "expert" dim
+    tensor    the first divisible dim named in `TENSOR_DIMS`
+    features  the "features" dim, which matches the columns of the data
+    zero      the largest divisible dim after the splits above (the first, if tied)
+    rows      the first dim of its tables, which no other strategy splits
+
+A leaf without a suitable dim is replicated, and all its devices exchange it
+identically.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from typing import TypeVar
+
+import numpy as np
+
+from diamond.dsl.vocabulary import Expert, Features, Pipeline, Rows, Tensor, Zero
+from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.core.reference.vectors import Layout, Leaves, Tree, walk_leaves
+
+Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.
+DeviceSlices = tuple[Slices, ...]  # One device's shard of every leaf.
+LeafSlices = list[tuple[int, Slices]]  # Pairs of a leaf index and a shard of that leaf.
+S = TypeVar("S")
+TENSOR_DIMS = ("heads", "kv_heads", "mlp", "vocab")
+
+
+@dataclass(frozen=True)
+class ReplicaSharding:
+    """The device grid of one replica. A size of 1 means that a strategy is unused.
+
+    Attributes:
+        num_stages: Number of pipeline stages.
+        expert_size: Size of the expert-parallel axis.
+        zero_size: Size of the ZeRO axis.
+        tensor_size: Size of the tensor-parallel axis.
+        feature_size: Size of the feature-parallel axis.
+        dims: Logical dim names by leaf path, e.g. `{"out/w": ("mlp", "embed")}`.
+        rows_size: Size of the axis of `rows`.
+        by_rows: The paths of the tables that it deals out.
+    """
+
+    num_stages: int = 1
+    expert_size: int = 1
+    zero_size: int = 1
+    tensor_size: int = 1
+    feature_size: int = 1
+    dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    rows_size: int = 1
+    by_rows: tuple[str, ...] = ()
+
+    @property
+    def grid(self) -> tuple[int, ...]:
+        """Shape of the device grid, over which devices are numbered row-major."""
+        return (
+            self.num_stages,
+            self.expert_size,
+            self.zero_size,
+            self.tensor_size,
+            self.feature_size,
+            self.rows_size,
+        )
+
+    def slices_by_device(self, layout: Layout) -> list[DeviceSlices]:
+        """Returns the slices of the leaves in `layout`, indexed `[device][leaf]`.
+
+        Example:
+            >>> layout = Layout(("b",), ((4,),))
+            >>> ReplicaSharding(zero_size=2).slices_by_device(layout)
+            [((slice(0, 2, None),),), ((slice(2, 4, None),),)]
+        """
+        leaves = list(zip(layout.paths, layout.shapes, strict=True))
+        return [
+            tuple(self._slice_leaf(path, shape, ranks) for path, shape in leaves)
+            for ranks in np.ndindex(*self.grid)
+        ]
+
+    def slices_by_zero_group(self, layout: Layout) -> list[list[DeviceSlices]]:
+        """Returns the slices indexed `[group][ZeRO rank][leaf]`.
+
+        A group consists of the devices that differ only in their ZeRO rank.
+        """
+        slices = self.slices_by_device(layout)
+        return [[slices[i] for i in group] for group in list_groups(self.grid, axis=2)]
+
+    def split_by_layer(self, layout: Layout) -> "ReplicaSharding":
+        """Returns a sharding that only splits stacked blocks into single layers."""
+        for path, shape in zip(layout.paths, layout.shapes, strict=True):
+            if self.dims.get(path, ())[:1] == ("layers",):
+                return ReplicaSharding(num_stages=shape[0], dims=self.dims)
+        return UNSHARDED
+
+    def _slice_leaf(
+        self, path: str, shape: tuple[int, ...], ranks: tuple[int, ...]
+    ) -> Slices:
+        """Returns the shard of a leaf on the device at grid position `ranks`."""
+        stage, expert_rank, zero_rank, tensor_rank, feature_rank, owner = ranks
+        if path in self.by_rows:
+            length = shape[0] // self.rows_size
+            return slice(owner * length, (owner + 1) * length), slice(0, shape[1])
+        names = self.dims.get(path, ())
+        starts, sizes = [0] * len(shape), list(shape)
+
+        def split(dim: int, num_shards: int, rank: int) -> None:
+            """Narrows `dim` to the `rank`-th of `num_shards` equal parts."""
+            sizes[dim] //= num_shards
+            starts[dim] += rank * sizes[dim]
+
+        if names[:1] == ("layers",):
+            split(0, self.num_stages, stage)
+        if "expert" in names:
+            split(names.index("expert"), self.expert_size, expert_rank)
+        for dim, name in enumerate(names):
+            if name in TENSOR_DIMS and shape[dim] % self.tensor_size == 0:
+                split(dim, self.tensor_size, tensor_rank)
+                break
+        if "features" in names:
+            split(names.index("features"), self.feature_size, feature_rank)
+        # ZeRO subdivides the result, although its axis precedes `tensor` in the grid.
+        divisible = [dim for dim, n in enumerate(sizes) if n % self.zero_size == 0]
+        if divisible:
+            split(max(divisible, key=lambda dim: sizes[dim]), self.zero_size, zero_rank)
+        return tuple(slice(i, i + size) for i, size in zip(starts, sizes, strict=True))
+
+
+UNSHARDED = ReplicaSharding()
+
+
+def find_strategy(scheme: Scheme, cls: type[S]) -> S | None:
+    """Returns the settings of the strategy `cls`, e.g. `Zero`, or None if unused."""
+    strategies = (clause.strategy for clause in scheme.parallelism)
+    return next((config for config in strategies if isinstance(config, cls)), None)
+
+
+def find_strategy_axes(scheme: Scheme, *classes: type) -> dict[str, int]:
+    """Returns the sizes by name, in mesh order, of the axes with these strategies."""
+    names = {c.axis for c in scheme.parallelism if isinstance(c.strategy, classes)}
+    return {axis.name: axis.size for axis in scheme.mesh if axis.name in names}
+
+
+def count_devices(scheme: Scheme, *classes: type) -> int:
+    """Returns the number of devices that these strategies span, or 1 if unused."""
+    return math.prod(find_strategy_axes(scheme, *classes).values())
+
+
+def make_replica_sharding(
+    scheme: Scheme, dims: Tree | None, tables: Sequence[str] = ()
+) -> ReplicaSharding:
+    """Returns the sharding implied by a scheme's parallelism strategies.
+
+    Args:
+        scheme: The user's declaration of the mesh and its strategies.
+        dims: The parameter tree with a tuple of logical dim names at each leaf, or None
+            if the model does not name its dims.
+        tables: The paths of the model's embedding tables.
+    """
+    dense = getattr(find_strategy(scheme, Rows), "exclude", ("*",))
+    return ReplicaSharding(
+        num_stages=count_devices(scheme, Pipeline),
+        expert_size=count_devices(scheme, Expert),
+        zero_size=count_devices(scheme, Zero),
+        tensor_size=count_devices(scheme, Tensor),
+        feature_size=count_devices(scheme, Features),
+        dims={path: tuple(names) for path, names in walk_leaves(dims or {})},
+        rows_size=count_devices(scheme, Rows),
+        by_rows=tuple(t for t in tables if not any(fnmatchcase(t, p) for p in dense)),
+    )
+
+
+def take_slices(leaves: Leaves, selection: LeafSlices) -> Leaves:
+    """Returns views of the selected shards."""
+    return [leaves[index][slices] for index, slices in selection]
+
+
+def put_slices(leaves: Leaves, selection: LeafSlices, shards: Leaves) -> None:
+    """Overwrites the selected shards in place."""
+    for (index, slices), shard in zip(selection, shards, strict=True):
+        leaves[index][slices] = shard
+
+
+def list_groups(sizes: tuple[int, ...], axis: int) -> tuple[tuple[int, ...], ...]:
+    """Groups the row-major indices of a grid that differ only along `axis`.
+
+    Example:
+        >>> list_groups((2, 3), axis=0)
+        ((0, 3), (1, 4), (2, 5))
+        >>> list_groups((2, 3), axis=1)
+        ((0, 1, 2), (3, 4, 5))
+    """
+    indices = np.arange(math.prod(sizes)).reshape(sizes)
+    groups = np.moveaxis(indices, axis, -1).reshape(-1, sizes[axis])
+    return tuple(tuple(group) for group in groups.tolist())

@@ -1,0 +1,234 @@
+"""Finds out by tracing how a user's model and its loss use the model's `blocks`.
+
+`blocks` is the model's list of repeated layers, such as those of a transformer. The
+more regularly the code uses them, the more Diamond can do:
+
+- If the code calls each block, the setting `remat` can recompute the block's
+  activations in the backward pass.
+- If it also passes one value through equal blocks in turn, the blocks can be compiled
+  as one loop, which takes less time than compiling each of them.
+- If it also reads the blocks' parameters in no other way, the loop can fetch each
+  block's parameters only when they are needed, from other devices under ZeRO-3, or from
+  the host's memory under `offload = parameters`.
+
+`route_blocks` tries the loop first, if the run would gain from one, and falls back to
+calling the blocks one by one. Stages on hosts of their own need no more than that.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+from flax import nnx
+from jax.extend.core import get_opaque_trace_state, jaxpr_as_fun
+
+from diamond.compiler.backend.compat import iter_equations
+from diamond.compiler.parallelism.layers.block_loop import (
+    BlockFeed,
+    LoopSettings,
+    configure_loop,
+    is_looped,
+    make_feed,
+)
+from diamond.compiler.parallelism.layers.remat import BLOCK_INPUT
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    BLOCKS,
+    drop_blocks,
+    lift_blocks,
+    lower_blocks,
+)
+from diamond.compiler.step.offload.sections import select_read
+from diamond.compiler.step.task import (
+    Batch,
+    BatchShapes,
+    BlockUse,
+    Params,
+    make_zeros,
+    override_gather,
+    trace_init,
+)
+from diamond.dsl.legality.parallelism.pipeline_module import HostObstacle
+from diamond.dsl.vocabulary.training import Train
+from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.core.models.blocks import NoLoopError, intercept_blocks
+from diamond.runtime.core.models.functional import FunctionalModule
+from diamond.runtime.core.tasks.losses import LossFn
+from diamond.runtime.core.tasks.objective import Objective
+
+_ADVICE = "keep them in `self.blocks = nnx.List(...)`, and call each as `block(x, ...)`"
+
+
+def route_blocks(
+    model: FunctionalModule,
+    objective: Objective,
+    train: Train,
+    shapes: BatchShapes | None,
+) -> FunctionalModule:
+    """Returns the model with its blocks looped or recomputed, where the loss allows.
+
+    The result's `block_use` records whether a loop can fetch the blocks' parameters as
+    it goes, and if not, why.
+
+    Raises:
+        ValueError: If `remat` would have no effect.
+    """
+    if train.remat != "none" and not model.num_blocks:
+        raise ValueError(f"`remat` finds no blocks in the model: {_ADVICE}")
+    wants_loop = is_looped(model.num_blocks, train.remat)
+    # Stages on hosts of their own also ask for their blocks by this setting.
+    is_cut = model.num_blocks and train.offload == "parameters"
+    wants_chain = wants_loop or is_cut
+    is_wrapped = is_cut or train.remat != "none"
+    unrolled = _intercept(model, train.remat, False) if is_wrapped else model
+    if shapes is None or not (wants_chain or train.remat != "none"):
+        return unrolled
+    loss, casts = objective.compute, objective.casts
+    arguments = jax.eval_shape(
+        lambda params, batch: (casts.params(params), casts.batch(batch)),
+        trace_init(model.init),
+        dict(shapes),
+    )
+    reason, path = "", model.block_use.path
+    if wants_chain:
+        chained = _intercept(model, train.remat, True)
+        try:
+            use = _probe(chained, loss, *arguments)
+            use = use._replace(is_deep=wants_loop, path=path, number=model.num_blocks)
+            return chained._replace(block_use=use)
+        except NoLoopError as error:
+            reason = str(error)
+        # While the blocks are gathered into a loop, a call of one returns a placeholder
+        # and not an array. Code that computes with the placeholder may raise any
+        # exception, which only means that no loop is possible. An exception that does
+        # not name the placeholder's class has another cause, and is quoted.
+        except Exception as error:
+            reason = "the model does more with them than `x = block(x, ...)` in turn"
+            if "_Pending" not in str(error):
+                cause = f"{type(error).__name__}: {error}".partition("\n")[0]
+                reason = f"tracing them as a loop fails with {cause}"
+    # The loss is now traced without the loop. A real bug in the user's code, which the
+    # `except` above would have hidden, is thus raised here.
+    try:
+        traced = _trace(lambda p, batch: loss(unrolled.merge(p), batch), *arguments)
+    except (NoLoopError, jax.errors.UnexpectedTracerError) as error:
+        if train.remat == "none":
+            raise
+        raise ValueError(
+            "`remat` cannot recompute a block that stores an array in a list, an "
+            "attribute or a parameter: return it, or keep it in an `nnx.Variable` of "
+            "the constructor"
+        ) from error
+    names = (equation.params.get("name") for equation in iter_equations(traced.jaxpr))
+    if train.remat != "none" and BLOCK_INPUT not in names:
+        raise ValueError(f"`remat` finds no call of the model's blocks: {_ADVICE}")
+    first, *rest = [*lift_blocks(arguments[0], path).get(BLOCKS, {}).values()] or [None]
+    # Warn only if all blocks have equal shapes. Those of a ResNet differ by design, and
+    # could never form a loop.
+    if wants_loop and not is_cut and rest and all(block == first for block in rest):
+        warn_user(
+            f"the model's {model.num_blocks} blocks are compiled one by one, which "
+            f"takes longer than a loop, because {reason}"
+        )
+    use = BlockUse(reason, path=path, number=model.num_blocks)
+    return unrolled._replace(block_use=use)
+
+
+def _trace(function: Callable[..., Any], *arguments: Any) -> Any:
+    traced = jax.make_jaxpr(function)(*arguments)
+    # A block may store an array while JAX traces it separately, as in the loop. That
+    # array is invalid afterwards. If the model reads it, JAX raises no error here, but
+    # leaves its tracer among the program's constants, where this test finds it.
+    if any(isinstance(x, jax.core.Tracer) for x in traced.consts):
+        raise NoLoopError("a block stores an array that the model reads later")
+    return traced
+
+
+def _intercept(model: FunctionalModule, remat: str, chains: bool) -> FunctionalModule:
+    """Returns the model with its blocks wrapped for `remat`, or chained into a loop."""
+
+    def wrap(merge: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda *args: intercept_blocks(merge(*args), remat, chains)
+
+    variables = model.variables
+    variables = variables and variables._replace(merge=wrap(variables.merge))
+    return model._replace(merge=wrap(model.merge), variables=variables)
+
+
+def _probe(
+    model: FunctionalModule, loss: LossFn, params: Params, batch: BatchShapes
+) -> BlockUse:
+    """Finds out whether the loop could supply the blocks' parameters by itself.
+
+    The loss is traced with a loop that gets zeros in place of those parameters. If the
+    loss still reads the real ones, it uses them outside the loop. A second test finds
+    the layers that are needed only after the blocks, such as the output layer, whose
+    parameters can be fetched late. When the loop ends, the parameters of the layers
+    outside the blocks are replaced by zeros too. If a layer's real parameters are never
+    read, it was not used before that point.
+
+    Raises:
+        NoLoopError: If the blocks cannot be a loop at all.
+    """
+    tables = {path.partition("/")[0] for path in model.tables}
+    params = lift_blocks(params, model.block_use.path)
+    if BLOCKS in tables or BLOCKS not in params:
+        raise NoLoopError(HostObstacle.NO_PARAMETERS)
+    are_untouched: list[bool] = []
+
+    def run(params: Params, batch: Batch) -> Any:
+        level = get_opaque_trace_state(convention="nnx")
+        stored = [params[BLOCKS].get(str(i)) for i in range(model.num_blocks)]
+        others = {n: x for n, x in drop_blocks(params).items() if n not in tables}
+        zeros, results = make_zeros(others), []
+        known = set(map(id, jax.tree.leaves((params, zeros))))
+
+        def feed(blocks: Sequence[Params]) -> BlockFeed:
+            # The loss may have modified the model's parameters before it calls the
+            # model. A loop that supplies the stored ones would undo that, so this
+            # checks that the model still has the very arrays that it was given.
+            held = jax.tree.leaves(nnx.state(module, nnx.Param))
+            are_untouched.append(
+                get_opaque_trace_state(convention="nnx") == level
+                and jax.tree.map(id, blocks) == jax.tree.map(id, stored)
+                and known.issuperset(map(id, held))
+            )
+            # The probe normally feeds zeros, but feeds the real parameters if that
+            # check has failed. The call may then be inside the user's own `jit`. JAX
+            # caches that trace and would reuse it in training, with the zeros in place
+            # of the parameters.
+            if not all(are_untouched):
+                return make_feed(blocks)
+            return BlockFeed(
+                jnp.zeros(len(blocks)),
+                lambda *_: make_zeros(blocks[0]),
+                lambda x: (x, zeros),
+            )
+
+        def gather(x: jax.Array) -> jax.Array:
+            if get_opaque_trace_state(convention="nnx") != level:
+                raise NoLoopError("they call `diamond.gather_batch`")
+            return x
+
+        params = lower_blocks(params, model.block_use.path)
+        modules = [model.merge(params)]
+        # A model with state, such as batch statistics, may run other code in training
+        # than in evaluation, so both modes are traced.
+        if fns := model.variables:
+            indices = jnp.arange(len(jax.tree.leaves(batch)[0]), dtype=jnp.uint32)
+            variables = make_zeros(trace_init(fns.init))
+            modules.append(fns.merge(params, variables, indices, ()))
+        settings = LoopSettings(make_feed=feed, compares_blocks=True)
+        with configure_loop(settings), override_gather(gather):
+            for module in modules:
+                results.append(loss(module, batch))
+        return results, fns and fns.read(modules[-1], variables)
+
+    replay = jaxpr_as_fun(_trace(run, params, batch))
+    read = select_read(lambda *args: replay(*jax.tree.leaves(args)), params, batch)
+    if not are_untouched:
+        raise NoLoopError("the model does not call them")
+    if BLOCKS in read or not all(are_untouched):
+        return BlockUse(HostObstacle.ENTANGLED)
+    late = tuple(name for name in drop_blocks(params) if name not in {*read, *tables})
+    return BlockUse("", late=late)

@@ -1,0 +1,193 @@
+"""The entry point that turns a scheme into a `Task`.
+
+A scheme is the user's training configuration. A task is its model, loss and optimizer
+as pure functions that are independent of devices, ready for the compiler to distribute.
+There are three cases: a built-in model, a user-defined NNX module, and a user-defined
+module that must be split into pipeline stages.
+"""
+
+from dataclasses import replace
+from functools import partial
+
+import optax
+from flax import nnx
+
+from diamond.compiler.backend.collector import pause_collector
+from diamond.compiler.parallelism.model_axes import UNSHARDED, find_model_axes
+from diamond.compiler.parallelism.stages.stacked_blocks import (
+    order_saved_blocks,
+    order_stacked_blocks,
+)
+from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.compiler.passes.trace_task import assign_dim_names
+from diamond.compiler.step.batch_tree import Template
+from diamond.compiler.step.offload.sections import NoSectionsError
+from diamond.compiler.step.task import BatchShapes, Task
+from diamond.dsl.legality.finding import LegalityError, raise_findings
+from diamond.dsl.legality.parallelism.pipeline_module import (
+    check_module_parts,
+    check_own_depth,
+    check_unsharded,
+    report_uncut,
+)
+from diamond.dsl.vocabulary.parallelism import Pipeline
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
+from diamond.dsl.vocabulary.scheme import Axis, Scheme
+from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.models import FunctionalModule, ModuleFactory, functionalize
+from diamond.runtime.core.models.adapters import adapt_model
+from diamond.runtime.core.models.frozen_base import narrow_base
+from diamond.runtime.core.models.functional import select_submodule
+from diamond.runtime.core.models.stacked import with_stacked_blocks
+from diamond.runtime.core.tasks.build_task import build_task
+from diamond.runtime.core.tasks.built_in import make_built_in_task
+from diamond.runtime.core.tasks.losses import LossFn
+from diamond.runtime.core.tasks.objective import make_objective
+from diamond.runtime.core.tasks.planned_dims import name_planned_dims
+from diamond.runtime.core.tasks.stages import make_stage_parts
+from diamond.runtime.core.tasks.targets import balance_classes
+from diamond.runtime.core.tasks.task_optimizer import expose_optimizer
+from diamond.runtime.core.tasks.tracing import inspect_module
+from diamond.runtime.core.tasks.user_code.pipeline_checks import (
+    check_stages,
+    describe_parts,
+    find_unsupported_variable,
+)
+from diamond.runtime.core.tasks.user_code.section_parts import make_section_parts
+from diamond.runtime.core.tasks.user_code.user_pipeline import (
+    expose_blocks,
+    make_stages,
+    split_module,
+)
+
+
+@pause_collector()
+def make_task(
+    scheme: Scheme,
+    data: Dataset | None = None,
+    *,
+    model: nnx.Module | ModuleFactory | None = None,
+    loss: LossFn | None = None,
+    optimizer: optax.GradientTransformation | None = None,
+    shapes: BatchShapes | None = None,
+    inputs: Template = "x",
+) -> Task:
+    """Builds the task of a scheme, with optional overrides from Python.
+
+    Args:
+        scheme: Model, training and parallelism settings.
+        data: The opened dataset. Optional if `model` is given or the scheme's data is
+            `digits` or `text`.
+        model: Overrides the scheme's model. Either an NNX module, whose current
+            parameters become the initial ones, or a function `rngs -> module`. A
+            built-in loss calls the module with `inputs`.
+        loss: Overrides the scheme's loss with a function `(model, batch) -> scalar`
+            that averages over the examples.
+        optimizer: Overrides the scheme's optimizer with an optax transformation.
+        shapes: Batch shapes, to find what `model` does. Defaults to the data's shapes.
+        inputs: The arrays of a batch that a built-in loss passes to `model`.
+
+    Raises:
+        ValueError: If the model, data and loss are incompatible.
+
+    Example:
+        >>> import jax
+        >>> from diamond.dsl.vocabulary import Digits, Mlp
+        >>> task = make_task(Scheme("tiny", Mlp(width=8, layers=1), Digits(batch=4)))
+        >>> sorted(task.init(jax.random.key(0)))
+        ['head', 'hidden']
+    """
+    if loss is None:
+        scheme = replace(scheme, train=balance_classes(scheme.train, data))
+    unadapted = model
+    if model is not None:
+        model = adapt_model(model, scheme.train)
+    if model is not None and scheme.train.adapt and scheme.train.adapt.base:
+        axes = find_model_axes(make_mesh_axes(scheme))
+        model = select_submodule(model, lambda x: narrow_base(x, scheme.train, axes))
+    if shapes is None and data is not None:
+        shapes = data.example_shapes()
+    if model is None:
+        task = make_built_in_task(scheme, data, loss, optimizer)
+    elif pipeline := next(iter_active_strategies(scheme, Pipeline), None):
+        task = _make_pipeline_task(
+            scheme, pipeline, model, loss, optimizer, shapes, inputs
+        )
+    else:
+        # This only looks for buffers, and hundreds of adapters are slow to build.
+        objective = make_objective(scheme.train, loss, inputs, model=unadapted)
+        task = build_task(
+            scheme.train, functionalize(model), objective, optimizer, 0, inputs, shapes
+        )
+        task = assign_dim_names(scheme, name_planned_dims(scheme, model, task))
+    task = expose_optimizer(task, scheme)
+    # Federated averaging can weight each site (data owner) by its number of examples.
+    sites = data.counts if isinstance(data, SiteDataset) else ()
+    return task._replace(site_examples=tuple(site.num_train for site in sites))
+
+
+def _make_pipeline_task(
+    scheme: Scheme,
+    pipeline: tuple[Axis, Pipeline],
+    model: nnx.Module | ModuleFactory,
+    loss: LossFn | None,
+    optimizer: optax.GradientTransformation | None,
+    shapes: BatchShapes | None,
+    inputs: Template,
+) -> Task:
+    """Builds the task of a user-defined model that is split into pipeline stages."""
+    if shapes is None:
+        raise ValueError("pipelining a user-defined model needs the batch's `shapes`")
+    train, (axis, strategy) = scheme.train, pipeline
+    objective = make_objective(train, loss, inputs, model=model)
+    if inspect_module(model, lambda module: hasattr(module, "locate_blocks")):
+        raise_findings(check_unsharded(scheme, axis))
+        full, name = functionalize(model), "the model"
+        # A model is made to offer its blocks one by one under this setting.
+        by_blocks = replace(train, offload="parameters", remat="none")
+        whole = build_task(by_blocks, full, objective, optimizer, 0, inputs, shapes)
+        try:
+            parts = make_section_parts(whole, full.num_blocks, train.remat, shapes)
+        except NoSectionsError as error:
+            raise LegalityError((report_uncut(axis, error.reason),)) from None
+        raise_findings(check_own_depth(scheme, axis, strategy, full.num_blocks, name))
+        stacked, stage_blocks = _stack_blocks(scheme, strategy, full, name)
+        task = build_task(train, stacked, objective, optimizer, full.num_blocks, inputs)
+        return task._replace(pipeline_parts=lambda *_: parts, stage_blocks=stage_blocks)
+    described = inspect_module(model, describe_parts)
+    raise_findings(check_module_parts(scheme, described))
+    module = split_module(model, described)
+    if problem := inspect_module(model, find_unsupported_variable):
+        raise ValueError(
+            f"`pipeline over {axis.name}` supports only parameters, dropout state and "
+            f"batch statistics within the parts of a user-defined model: {problem} in "
+            f"`{module.name}`; use `zero over {axis.name}`"
+        )
+    stacked, stage_blocks = _stack_blocks(
+        scheme, strategy, module.full, f"`{module.name}`"
+    )
+    stages = make_stages(module, objective.casts)
+    stacked = expose_blocks(stacked, stages)
+    task = build_task(train, stacked, objective, optimizer, module.num_blocks, inputs)
+    pipeline_parts = partial(make_stage_parts, stages, objective, train.remat)
+    task = task._replace(pipeline_parts=pipeline_parts, stage_blocks=stage_blocks)
+    check_stages(module, task, objective.loss(UNSHARDED), shapes, axis)
+    return task
+
+
+def _stack_blocks(
+    scheme: Scheme, strategy: Pipeline, model: FunctionalModule, name: str
+) -> tuple[FunctionalModule, tuple[int, ...]]:
+    """Returns a model with stacked blocks, and the number of blocks of each stage."""
+    # The blocks' parameters are stacked in stage order, so that sharding the leading
+    # dim gives each stage its blocks.
+    stage_blocks = count_stage_blocks(replace(scheme, model=None), model.num_blocks)
+    order = order_stacked_blocks(stage_blocks, strategy.chunks)
+    if order != order_saved_blocks(scheme, len(order)):
+        raise ValueError(
+            f"{name} replaces the scheme's `transformer`, by whose unequal stages a "
+            "checkpoint would be read: remove `model` from the scheme"
+        )
+    return with_stacked_blocks(model, order), stage_blocks

@@ -1,0 +1,242 @@
+"""Adapts the two implementations of a training step to the interface of the loop.
+
+`MeshEngine` runs the compiled JAX program on a mesh of devices. `NumpyEngine` runs the
+*reference engine*, which simulates all replicas one after another in NumPy, and against
+which the compiled program is tested. `engine.py` documents the methods of both.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, NoReturn
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+
+from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
+from diamond.compiler.plan import Plan
+from diamond.compiler.plan.step_bytes import make_byte_counter
+from diamond.compiler.program.placements import choose_placement
+from diamond.compiler.program.program import Program
+from diamond.compiler.step.bound_exchanges import bind_exchanges
+from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.compiler.step.offload.turns import DEVICE, move
+from diamond.compiler.step.state import State
+from diamond.compiler.step.varied_state import replace_numbers
+from diamond.dsl.load import load_stored
+from diamond.dsl.vocabulary.queries.roles import find_site_axis, replicas_agree_after
+from diamond.runtime.base.processes import ALONE, Peers
+from diamond.runtime.base.processes.arrays import gather_to_host
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints.compatibility import is_resharded
+from diamond.runtime.core.checkpoints.identity import Meta
+from diamond.runtime.core.data import Batch, Dataset
+from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.reference.state import ReferenceState
+from diamond.runtime.core.training.distillation import (
+    compile_student,
+    make_reference_student,
+)
+from diamond.runtime.core.training.engine import Backend, Engine, Evaluation, Outputs
+from diamond.runtime.core.training.evaluation.site_metrics import (
+    evaluate_by_site,
+    open_private_sites,
+)
+from diamond.runtime.core.training.lineage import Numbers
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.failures import SetupError
+
+
+class MeshEngine(Backend):
+    """Takes training steps with a compiled program on a mesh of devices.
+
+    Raises:
+        InvalidSchemeError: If the loss or a metric needs all examples in one process,
+            but the sites' data is private.
+    """
+
+    core: Program
+
+    def __init__(self, program: Program, data: Dataset, peers: Peers = ALONE) -> None:
+        self.core, self._data, self._peers = program, data, peers
+        self._private_sites = open_private_sites(program, data, peers)
+        self._count_bytes = make_byte_counter(program.plan)
+        self._may_refuse_batch = choose_placement(program.plan).may_refuse_batch
+        self.rows, self.frozen_tensors = program.rows, find_frozen_tensors(program.plan)
+        self.devices = list(program.mesh.devices.flat)
+
+    def prepare(self, batch: Batch) -> Any:
+        # If embedding tables are sharded by rows, devices send each other the rows that
+        # a batch looks up, in buffers of a fixed size. A batch that needs more rows
+        # than fit causes an error when it is sharded. It is therefore sharded here,
+        # before its step begins, when the run can still save the state of the earlier
+        # steps.
+        return self.core.shard(batch) if self._may_refuse_batch else batch
+
+    def step(self, state: State, batch: Any) -> tuple[State, Outputs]:
+        return self.core.step(state, batch)
+
+    def evaluate(self, state: State, examples: Batch) -> Evaluation:
+        program, axis = self.core, self._find_equal_axis(state)
+        if self._private_sites:
+            params = program.executables.consolidate(
+                state, keeps_dims=True, equal_axis=axis
+            )
+            return self._private_sites(params, examples)
+        axis = axis if self._peers.num_processes > 1 else None
+        evaluate = partial(program.evaluate_parts, state, examples, equal_axis=axis)
+        return evaluate_by_site(evaluate, self._data, program.task)
+
+    def _find_equal_axis(self, state: State) -> str | None:
+        """Returns the mesh axis of the sites if their models are now equal, or None.
+
+        An evaluation normally averages the sites' models first, which sends them
+        between the sites. It can skip that if they are equal.
+        """
+        scheme = self.core.scheme
+        axis = find_site_axis(scheme)
+        if axis is None or not replicas_agree_after(scheme, int(state.step)):
+            return None
+        return axis.name
+
+    def count_bytes(self, step: int) -> Mapping[str, int]:
+        return self._count_bytes(step)
+
+    def conclude(self, state: State, run: RunDirectory, step: int) -> dict[str, Any]:
+        # The user's own steps return the same metrics as those of `diamond.compile`.
+        task = self.core.task._replace(measures_norm=False)
+        return {"program": replace(self.core, task=task)}
+
+    def plan_resharding(self, saved: Meta, meta: Meta) -> tuple[Plan, Plan] | None:
+        if not is_resharded(saved, meta):
+            return None
+        program, saved_scheme = self.core, load_stored(str(saved.get("scheme")))
+        # The checkpoint was saved with another sharding. To convert it, that sharding
+        # must be known, so the compiler plans the current model again, with the mesh
+        # and the parallelism of the saved scheme.
+        scheme = replace(
+            program.scheme,
+            mesh=saved_scheme.mesh,
+            parallelism=saved_scheme.parallelism,
+            replicas=saved_scheme.replicas,
+            hardware=(),
+        )
+        task = assign_dim_names(scheme, program.task)
+        return plan_scheme(scheme, task, program.executables.batch_shapes), program.plan
+
+    def reset_exchanges(
+        self, state: State, paths: set[str], *, may_average: bool = False
+    ) -> State:
+        return reset_exchanges(self.core, state, paths, may_average=may_average)
+
+    def recount_bytes(self, state: State) -> None:
+        self._count_bytes = make_byte_counter(self.core.plan_for(state))
+
+    def stack_optimizers(self, state: State) -> Any:
+        return state.optimizer
+
+    def write_numbers(self, state: State, numbers: Sequence[Numbers]) -> State:
+        stacked = {path: [each[path] for each in numbers] for path in numbers[0]}
+        return state._replace(optimizer=replace_numbers(state.optimizer, stacked))
+
+    def distill(self, session: Session, state: State) -> Engine:
+        members = gather_to_host(self.core.executables.consolidate(state))
+        return compile_student(
+            session.scheme, session.task, members, session.data, session.list_devices()
+        )
+
+
+def reset_exchanges(
+    program: Program, state: State, paths: set[str], *, may_average: bool = False
+) -> State:
+    """Implements `Engine.reset_exchanges` for any compiled program."""
+    plan, executables = program.plan, program.executables
+    exchanges = [b for b in bind_exchanges(plan) if f"rules/{b.rule_key}" in paths]
+    for bound in exchanges:
+        if _are_replicas_equal(plan, state.params, bound.wire.axis):
+            continue
+        if may_average:
+            trained, frozen = executables.frozen.split(state.params)
+            dim = plan.loose_axes.index(bound.wire.axis)
+            trained = jax.tree.map(partial(_average_replicas, dim=dim), trained)
+            state = state._replace(params=executables.frozen.join(trained, frozen))
+        else:
+            refuse_unequal_replicas(int(state.step), bound.wire.axis)
+    names = frozenset(bound.exchange.name for bound in exchanges)
+    arrays = executables.frozen.prepare_donation(state.arrays)
+    arrays = executables.start_agreements(arrays, names)
+    average, averager = state.average, executables.average
+    if averager is not None and any(p.startswith("average/") for p in paths):
+        average = averager.init(arrays.params)
+    arrays = arrays._replace(rules=state.rules | arrays.rules)
+    return State(state.step, *arrays, average)
+
+
+def refuse_unequal_replicas(step: int, axis: str) -> NoReturn:
+    """Raises `SetupError`, since an exchange can only begin among equal replicas."""
+    raise SetupError(
+        f"cannot change `consistency` or `compression` at step {step}, because the "
+        f"replicas over `{axis}` have different parameters: resume with the original "
+        "setting up to a step at which they are averaged, or choose another output "
+        "directory"
+    )
+
+
+def _are_replicas_equal(plan: Plan, params: Any, axis: str) -> bool:
+    """Returns whether all replicas over an axis have the same parameters."""
+    # A *loose* axis is one along which replicas may differ. Parameters have a leading
+    # dim for each such axis.
+    loose_axes = [each.name for each in plan.axes if each.is_loose]
+    if axis not in loose_axes:
+        return True
+    dim = loose_axes.index(axis)
+    is_equal = jax.jit(lambda x: (x.min(dim) == x.max(dim)).all())
+    # The parameters may be offloaded to the host because they do not all fit on the
+    # device, so they are moved there one at a time.
+    return all(is_equal(move(x, DEVICE)) for x in jax.tree.leaves(params))
+
+
+def _average_replicas(x: jax.Array, dim: int) -> jax.Array:
+    """Gives all replicas along a dim of a parameter their mean."""
+    on_device = move(x, DEVICE)
+    mean = jnp.broadcast_to(on_device.mean(dim, keepdims=True), x.shape)
+    averaged: jax.Array = jax.device_put(mean, x.sharding)
+    return averaged
+
+
+class NumpyEngine(Backend):
+    """Takes training steps with the NumPy reference engine.
+
+    Nothing is sent between devices, so the run's metrics have no counts of bytes.
+    """
+
+    core: ReferenceEngine
+
+    def __init__(self, session: Session) -> None:
+        self.core, self._session = session.make_reference_engine(), session
+
+    def step(self, state: ReferenceState, batch: Any) -> tuple[Any, Outputs]:
+        return self.core.step(state, batch, with_norm=True)
+
+    def evaluate(self, state: ReferenceState, examples: Batch) -> Evaluation:
+        evaluate = partial(self.core.evaluate_parts, state, examples)
+        return evaluate_by_site(evaluate, self._session.data, self._session.task)
+
+    def stack_optimizers(self, state: ReferenceState) -> Any:
+        shape = self.core.num_models, -1
+        return jax.tree.map(lambda *x: np.stack(x).reshape(shape), *state.optimizer)
+
+    def write_numbers(
+        self, state: ReferenceState, numbers: Sequence[Numbers]
+    ) -> ReferenceState:
+        stride = len(state.optimizer) // len(numbers)
+        replicas = enumerate(state.optimizer)
+        optimizers = (replace_numbers(x, numbers[i // stride]) for i, x in replicas)
+        return state._replace(optimizer=tuple(optimizers))
+
+    def distill(self, session: Session, state: ReferenceState) -> Engine:
+        members = jax.tree.map(lambda *x: np.stack(x), *self.core.models(state))
+        return make_reference_student(
+            session.scheme, session.task, members, session.data
+        )

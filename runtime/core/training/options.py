@@ -1,0 +1,47 @@
+"""Checks the engine and the numbers of devices and processes against a scheme.
+
+The *scheme* declares a mesh of devices. The options of a command, or of `diamond.run`,
+say how to run it, and this module refuses those that contradict the mesh.
+"""
+
+import math
+
+from diamond.dsl.needs import Option
+from diamond.dsl.support import check_option_support, check_support
+from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.base.processes.layout import check_process_count
+from diamond.runtime.failures import SetupError
+
+
+def check_options(
+    scheme: Scheme, engine: str | None, num_devices: int | None, num_processes: int
+) -> None:
+    """Raises `SetupError` unless the engine and the counts fit the scheme's mesh."""
+    if engine not in ("mesh", "reference", None):
+        raise SetupError(
+            f"`engine` must be `mesh` or `reference`, not `{engine}`; actors are "
+            "started by `diamondc launch FILE.diamond --engine actors`"
+        )
+    if engine:
+        check_support(scheme, engine, SetupError)
+        if num_processes > 1:
+            check_option_support([Option.PROCESSES], engine, SetupError)
+    size = count_mesh_devices(scheme)
+    if num_devices is not None and num_devices != size:
+        axes = ", ".join(f"{axis.name} = {axis.size}" for axis in scheme.mesh)
+        # Suggest the outermost axis that can be rescaled to give `num_devices`.
+        hints = (
+            f", with --set mesh.{axis.name}={num_devices * axis.size // size}"
+            for axis in scheme.mesh
+            if num_devices * axis.size % size == 0
+        )
+        raise SetupError(
+            f"--devices {num_devices}, but the mesh ({axes}) has {size} devices; "
+            f"change the mesh{next(hints, '')}, or omit --devices"
+        )
+    check_process_count(scheme.mesh, num_processes)
+
+
+def count_mesh_devices(scheme: Scheme) -> int:
+    """Returns the number of devices of a scheme's mesh."""
+    return math.prod(axis.size for axis in scheme.mesh)

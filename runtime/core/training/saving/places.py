@@ -1,0 +1,105 @@
+"""Stores a run's place in its data in its checkpoints, and reads it back.
+
+The place decides which text is held out, so it is needed to open the data. That comes
+before the run's directory is locked and its checkpoints are verified. `check_place`
+therefore confirms later that the place suits the checkpoint from which the run starts.
+"""
+
+import contextlib
+from pathlib import Path
+
+from diamond.dsl.vocabulary import Chats, Scheme, Text
+from diamond.dsl.vocabulary.queries.roles import count_sites, get_partition
+from diamond.runtime.base.processes import Peers
+from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.storage.run_layout import RunDirectory, format_step_name
+from diamond.runtime.base.system.notes import NoteFn, as_warning
+from diamond.runtime.core.checkpoints import manifest
+from diamond.runtime.core.checkpoints.identity import Meta, read_saved_scheme
+from diamond.runtime.core.data.dataset import Fingerprint
+from diamond.runtime.core.data.open import find_context
+from diamond.runtime.core.data.place import BatchSize, Place, parse_sizes
+from diamond.runtime.core.training.skipped_batches import SkippedBatches
+from diamond.runtime.failures import Failure, SetupError
+
+PLACE = "place"  # This is the key in a checkpoint's metadata.
+
+
+def measure_batch(scheme: Scheme, first: int = 0) -> BatchSize:
+    """Returns the size of a scheme's batches, as that from the batch `first` on."""
+    data = scheme.data
+    # A plugin may have no `batch`, or mean something else by it.
+    rows = batch if type(batch := getattr(data, "batch", 1)) is int else 1
+    rows //= count_sites(scheme) if get_partition(scheme) else 1
+    context = find_context(data, scheme.model) if isinstance(data, Text) else 1
+    return BatchSize(first, max(rows, 1), context)
+
+
+def read_place(
+    scheme: Scheme, run_dir: Path, branch_from: Path | None, peers: Peers
+) -> Place:
+    """Returns the place from which a run goes on under `scheme`.
+
+    That is the place of its newest checkpoint, or else of `branch_from`.
+    """
+
+    def read() -> Place:
+        if branch_from:  # Only the other run has been fetched from any bucket so far.
+            find_home(run_dir).refresh()
+        run = RunDirectory(run_dir)
+        own = [run.checkpoints / format_step_name(x) for x in run.list_saved_steps()]
+        for path in filter(None, [*reversed(own), branch_from]):
+            # Damage is reported when the run starts.
+            with contextlib.suppress(Failure, KeyError, TypeError, ValueError):
+                found = manifest.read_manifest(path)
+                return _parse_place(found.meta, found.step, run_dir)
+        return Place()
+
+    sizes, sources, next_batch, step = peers.run_on_first(read)
+    place = Place(parse_sizes(sizes), sources, next_batch, step)
+    return place.resize(measure_batch(scheme, place.next_batch))
+
+
+def _parse_place(meta: Meta, step: int, run_dir: Path) -> Place:
+    next_batch = SkippedBatches.from_meta(meta).batch_index(step)
+    # Up to format 4, a run read as if its batches had always had their latest size.
+    if PLACE not in meta:
+        sizes = [measure_batch(read_saved_scheme(meta, run_dir))]
+        return Place(sizes, {}, next_batch, step)
+    return Place(**meta[PLACE], next_batch=next_batch, step=step)
+
+
+def describe_place(place: Place, data: Fingerprint, step: int, meta: Meta) -> Meta:
+    """Returns the entry for the checkpoint of `step`, whose others are `meta`."""
+    next_batch = SkippedBatches.from_meta(meta).batch_index(step)
+    sources = data.find_places(next_batch) if data.find_places else {}
+    return {"sizes": [*map(list, place.sizes)], "sources": sources}
+
+
+def warn_of_new_split(old: Scheme, new: Scheme, saved: Meta, note: NoteFn) -> None:
+    """Warns after a change of data if the checkpoint lacks its sources' places.
+
+    It does for chats, in a served run, under `partition = files`, and if an earlier
+    release has written it.
+    """
+    if not (isinstance(old.data, Text | Chats) and isinstance(new.data, Text | Chats)):
+        return
+    has_fraction = isinstance(new.data.held_out, float) and new.data.held_out > 0
+    if has_fraction and not saved.get(PLACE, {}).get("sources"):
+        warning = as_warning(
+            "the held-out text is drawn anew from the changed data, so the run may now "
+            "hold out some that it has trained on, and report too low a loss; to avoid "
+            "that, name files of their own as `held_out`"
+        )
+        note(warning)
+
+
+def check_place(place: Place, data: Fingerprint, step: int, saved: Meta) -> None:
+    """Raises `SetupError` if the data was opened for another checkpoint's place."""
+    # While the data's settings stay, all checkpoints lead to the same batches.
+    is_in_doubt = place.step != step and (PLACE in saved or len(place.sizes) > 1)
+    if is_in_doubt and describe_place(place, data, step, saved) != saved.get(PLACE):
+        raise SetupError(
+            f"the run goes on from step {step:,}, but its changed data was opened for "
+            "another checkpoint: repeat the command"
+        )

@@ -1,0 +1,268 @@
+"""Trains a session towards a held-out target, and counts the steps that it takes.
+
+A *curve* is a list of `(step, held-out value)`. Its values are those that `diamondc
+run` logs with the same seed, but nothing is written: there is no run directory, and so
+no checkpoint to roll back to and no early stopping.
+"""
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, fields, is_dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jax
+
+from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary import (
+    Gradiveq,
+    Hogwild,
+    ParameterServer,
+    PowerSgd,
+    Qsgd,
+    RandomK,
+    Scheme,
+    Ternary,
+)
+from diamond.dsl.vocabulary.evaluation import Best, is_lower_better
+from diamond.dsl.vocabulary.plugins import PluginCodec, PluginRule
+from diamond.dsl.vocabulary.redundancy import Redundancy
+from diamond.runtime.assembly import preflight
+from diamond.runtime.assembly.loading import load_data
+from diamond.runtime.core.data import LocalDataset
+from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.python.user_datasets import count_held_out
+from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.core.training.engine import iter_steps
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.core.training.stack import open_engine
+from diamond.runtime.core.training.trial import Outcome, share_program
+from diamond.runtime.core.training.trial import Point as Point
+from diamond.runtime.failures import InvalidSchemeError
+
+# Returns the held-out value after a step. It is valid until the next step.
+Judge = Callable[[], float]
+# Their noise comes from `train.seed`, which is a constant of the compiled step.
+_SEEDED_TERMS = (
+    Gradiveq,
+    Hogwild,
+    PluginCodec,
+    PluginRule,
+    PowerSgd,
+    Qsgd,
+    RandomK,
+    Redundancy,
+    Ternary,
+)
+
+
+class Target(NamedTuple):
+    """A held-out quality to reach.
+
+    Attributes:
+        value: The quality. An infinite one is never reached, and gives a whole curve.
+        metric: A name that evaluations report.
+        rises: Whether higher values are better.
+    """
+
+    value: float
+    metric: str = "loss"
+    rises: bool = False
+
+    def measure_distance(self, value: float) -> float:
+        """Returns how far `value` falls short, or infinity if it is not finite."""
+        if not math.isfinite(value):
+            return math.inf
+        return self.value - value if self.rises else value - self.value
+
+
+def make_target(criterion: Best, value: float | None = None) -> Target:
+    """Returns a target for a metric. Without a value, it is never reached."""
+    rises = not is_lower_better(criterion)
+    if value is None:
+        value = math.inf if rises else -math.inf
+    return Target(value, criterion.metric, rises)
+
+
+class Spacing(NamedTuple):
+    """When to evaluate. An evaluation costs several steps, so most steps have none.
+
+    Attributes:
+        first: Step of the first evaluation.
+        usual: Gap after an evaluation that shows no progress to extrapolate.
+        least: Smallest gap, near the target.
+        most: Largest gap, far from it.
+        is_relative: Whether gaps are shares of the steps so far, instead of steps.
+    """
+
+    first: int = 1
+    usual: float = 0.1
+    least: float = 0.02
+    most: float = 0.3
+    is_relative: bool = True
+
+
+NO_TARGET = Target(-math.inf)
+# It does not depend on `train.steps`, so that long and short runs are judged alike.
+SPACING = Spacing()
+
+
+@dataclass(frozen=True)
+class ToTarget:
+    """Trains a trial until the target, a non-finite value or its last step.
+
+    Attributes:
+        target: By default, the loss is followed to the last step.
+        spacing: When to evaluate.
+        steps: The last step, by default that of the scheme.
+        report: Receives each point.
+    """
+
+    target: Target = NO_TARGET
+    spacing: Spacing = SPACING
+    steps: int | None = None
+    report: Callable[[int, float], None] = lambda step, value: None
+
+    def __call__(self, session: Session) -> Outcome:
+        """Returns the curve, or raises as `check_measurable` does."""
+        check_measurable(session, self.target)
+        train, engine = session.scheme.train, open_engine(session)
+        data, held_out = session.data, session.data.held_out()
+        if session.peers.num_processes > 1:
+            data = LocalDataset(data, engine.rows)
+
+        def judge(state: Any) -> float:
+            metrics = engine.evaluate(state, held_out).overall
+            # Other metrics can stay finite when the loss has overflowed.
+            is_finite = math.isfinite(metrics["loss"])
+            return float(metrics[self.target.metric]) if is_finite else math.nan
+
+        points: list[Point] = []
+        state = engine.init(jax.random.key(train.seed))
+        steps = iter_steps(engine, data, state, self.steps or train.steps)
+        with contextlib.closing(steps):
+            judges = (partial(judge, step.state) for step in steps)
+            for point in follow(judges, self.target, self.spacing):
+                points.append(point)
+                self.report(*point)
+        return Outcome(
+            "finished" if math.isfinite(points[-1][1]) else "diverged", points
+        )
+
+
+def reseed(
+    session: Session,
+    seed: int,
+    root: Path,
+    *,
+    user_parts: UserParts = NO_USER_PARTS,
+    has_user_data: bool = False,
+) -> Session:
+    """Returns a session of the scheme's own data in `root`, with another `train.seed`.
+
+    The seed decides the weights, the order of the data and the noise of exchanges. All
+    seeds share the session's compiled program unless its exchanges have such noise.
+    A dataset from Python has a seed of its own, and keeps its order.
+    """
+    if seed == session.scheme.train.seed:
+        return session
+    scheme = replace(session.scheme, train=replace(session.scheme.train, seed=seed))
+    data = session.data
+    if not has_user_data:
+        options = ReadOptions(root)
+        data, _ = load_data(scheme, options, None, session.peers, user_parts=user_parts)
+    if has_seeded_exchanges(scheme):
+        return replace(session, scheme=scheme, data=data)
+    return share_program(session, scheme=scheme, data=data)
+
+
+def check_measurable(session: Session, target: Target) -> None:
+    """Raises `InvalidSchemeError` unless evaluations report the target's metric."""
+    if not count_held_out(session.data):
+        raise InvalidSchemeError(
+            "no data is held out, so no quality can be measured: set `data.held_out`"
+        )
+    names = preflight.list_evaluated(session, session.row_shapes)
+    if target.metric not in names:
+        raise InvalidSchemeError(
+            f"evaluations report {join_words(names, 'and')}, not `{target.metric}`: "
+            "choose one of these, or add to `train.metrics`"
+        )
+    preflight.check_data(session.data, session.task, session.scheme.train.steps)
+
+
+def has_seeded_exchanges(scheme: Scheme) -> bool:
+    """Returns whether the compiled program may depend on `train.seed`."""
+
+    def is_seeded(value: object) -> bool:
+        if isinstance(value, _SEEDED_TERMS):
+            return True
+        if isinstance(value, ParameterServer):
+            return value.backup > 0  # The stragglers are drawn.
+        if is_dataclass(value):
+            value = tuple(getattr(value, field.name) for field in fields(value))
+        return isinstance(value, tuple) and any(map(is_seeded, value))
+
+    return is_seeded((scheme.replicas, scheme.parallelism))
+
+
+def follow(
+    judges: Iterable[Judge], target: Target, spacing: Spacing = SPACING
+) -> Iterator[Point]:
+    """Yields points until one reaches the target or is not finite, or the steps end.
+
+    Args:
+        judges: One for each step of any trainer, which steps as they are consumed.
+        target: Evaluations get closer together as it comes near.
+        spacing: The limits of that.
+
+    Example:
+        >>> judges = [partial(float, 100 - step) for step in range(1, 100)]
+        >>> [step for step, _ in follow(judges, Target(78))]
+        [1, 2, 3, 4, 6, 8, 11, 15, 20, 22]
+    """
+    due, before = spacing.first, None
+    step, judge = 0, None
+    for step, judge in enumerate(judges, 1):
+        if step < due:
+            continue
+        value = judge()
+        yield step, value
+        distance = target.measure_distance(value)
+        if distance <= 0 or not math.isfinite(value):
+            return
+        unit = step if spacing.is_relative else 1
+        gap = (spacing.usual if math.isfinite(distance) else spacing.most) * unit
+        if before is not None:
+            gain = value - before[1] if target.rises else before[1] - value
+            if gain > 0 and math.isfinite(distance):
+                # Curves flatten, so a straight line arrives before the curve does.
+                gap = round(distance * (step - before[0]) / gain)
+        gap = min(max(gap, spacing.least * unit), spacing.most * unit)
+        due, before = step + math.ceil(gap), (step, value)
+    if judge is not None and (before is None or before[0] < step):
+        yield step, judge()
+
+
+def count_steps_to(target: Target | float, points: Sequence[Point]) -> float:
+    """Returns the steps after which a target, or a loss, is first reached, or infinity.
+
+    The curve is taken as straight between its points.
+
+    Example:
+        >>> count_steps_to(2.5, [(10, 3.0), (20, 2.0)])
+        15.0
+        >>> count_steps_to(Target(0.75, "accuracy", rises=True), [(4, 0.0), (8, 1.0)])
+        7.0
+    """
+    if not isinstance(target, Target):
+        target = Target(target)
+    for index, (step, value) in enumerate(points):
+        if target.measure_distance(value) <= 0:
+            if index == 0:
+                return float(step)
+            done, last = points[index - 1]
+            return done + (step - done) * (last - target.value) / (last - value)
+    return math.inf

@@ -1,0 +1,271 @@
+"""Runs the trials of a comparison, or reads them from the journal.
+
+A *candidate* is a scheme with one setting of whatever is tuned. A *trial* trains a
+candidate with one seed, until the target or `train.steps`.
+"""
+
+import contextlib
+import math
+import time
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import NamedTuple
+
+import jax
+
+from diamond.compiler.plan import Plan
+from diamond.compiler.program.estimation.estimates import add_work, describe_device
+from diamond.dsl.vocabulary import (
+    AllReduce,
+    NoCompression,
+    Pipeline,
+    Replicas,
+    Scheme,
+    Zero,
+)
+from diamond.dsl.vocabulary.phases import list_phases
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.base.processes import ALONE, Peers
+from diamond.runtime.core.data.dataset import Dataset, LogFn, no_log
+from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.core.training.trial import run_trial
+from diamond.runtime.devices import keep_precision
+from diamond.runtime.tools.comparison.curves import (
+    SPACING,
+    Point,
+    Target,
+    ToTarget,
+    check_measurable,
+    count_steps_to,
+    reseed,
+)
+from diamond.runtime.tools.comparison.identity import (
+    NO_PLUGINS,
+    PluginDigests,
+    hash_held_out,
+    identify_training,
+)
+from diamond.runtime.tools.comparison.journal import Journal
+from diamond.runtime.tools.comparison.names import name_training
+
+PROGRESS_SECONDS = 10
+
+
+class Candidate(NamedTuple):
+    """A scheme that is known to be trainable. It holds neither data nor a program.
+
+    Attributes:
+        label: Its name in messages.
+        scheme: With epochs converted to steps.
+        root: Directory against which its paths are resolved.
+        plan: With the work that a step time needs.
+        digest: The name of its training in the journal.
+        held_out: A digest of the held-out examples.
+    """
+
+    label: str
+    scheme: Scheme
+    root: Path
+    plan: Plan
+    digest: str
+    held_out: str
+
+
+class Trial(NamedTuple):
+    """A finished training.
+
+    Attributes:
+        seed: Its `train.seed`.
+        steps: Steps to the target, or infinity if it was not reached.
+        points: Its curve.
+    """
+
+    seed: int
+    steps: float
+    points: list[Point]
+
+    @property
+    def is_reached(self) -> bool:
+        """Whether it reached the target."""
+        return math.isfinite(self.steps)
+
+    @property
+    def has_diverged(self) -> bool:
+        """Whether it ended at a value that is not finite."""
+        return not math.isfinite(self.points[-1][1])
+
+    @property
+    def least_steps(self) -> float:
+        """The steps to the target, or else all that were trained: a lower bound."""
+        return min(self.steps, self.points[-1][0])
+
+    def find_closest(self, target: Target) -> Point:
+        """Returns the point that is nearest to the target, or beyond it."""
+        return min(self.points, key=lambda point: target.measure_distance(point[1]))
+
+
+@dataclass
+class Trainer:
+    """Trains candidates to one target. The largest mesh's devices must be prepared.
+
+    Attributes:
+        target: The quality to reach. With an infinite one, trials take all steps.
+        journal: Has the finished trials.
+        note: Receives the progress.
+        plugins: The digests of the user's Python files.
+        peers: All train each trial, unless the first one's journal has it.
+        user_parts: What replaces each scheme's model, loss or optimizer.
+        user_data: What replaces each scheme's data.
+    """
+
+    target: Target
+    journal: Journal
+    note: LogFn = no_log
+    plugins: PluginDigests = NO_PLUGINS
+    peers: Peers = ALONE
+    user_parts: UserParts = NO_USER_PARTS
+    user_data: Dataset | None = None
+    # Only the latest is kept, since a session holds its data and its program.
+    _latest: tuple[str, Session] | None = field(default=None, init=False)
+    _trials: dict[tuple[str, int], Trial] = field(default_factory=dict, init=False)
+
+    def inspect(self, label: str, scheme: Scheme, root: Path) -> Candidate:
+        """Opens and plans a scheme, which finds most reasons why it cannot train.
+
+        Raises:
+            Failure: As for `open_session` and `check_measurable`.
+        """
+        with keep_precision():
+            session = self._open_session(scheme, root, self.note)
+            check_measurable(session, self.target)
+            is_here = scheme.device in (None, "measured")
+            is_on_cpu = is_here and jax.default_backend() == "cpu"
+            plan = add_work(
+                session.plan,
+                session.task,
+                session.step_shapes,
+                is_on_cpu=is_on_cpu,
+                device=describe_device(scheme.accelerator),
+            )
+            held_out = hash_held_out(session)
+            identity = identify_training(session, root, self.plugins, held_out)
+        digest = self.peers.run_on_first(lambda: name_training(identity, self.journal))
+        return Candidate(label, session.scheme, root, plan, digest, held_out)
+
+    def run(self, candidate: Candidate, seed: int) -> Trial:
+        """Returns a trial from the journal, or trains it and keeps it there."""
+        if (candidate.digest, seed) in self._trials:
+            return self._trials[candidate.digest, seed]
+        # The target belongs to the key because it decides which steps are evaluated.
+        key = ("curve", candidate.digest, seed, *self.target, *SPACING)
+        name = f"{candidate.label}, seed {seed}"
+        points = _read_points(self.peers.run_on_first(lambda: self.journal.get(key)))
+        source = " (from the journal)" if points else ""
+        if not points:
+            points = self._train(candidate, seed, name)
+            self.journal.put(key, points)
+        trial = Trial(seed, count_steps_to(self.target, points), points)
+        if trial.is_reached:
+            outcome = f"reached at step {math.ceil(trial.steps):,}"
+        elif math.isinf(self.target.value) and not trial.has_diverged:
+            step, value = points[-1]
+            outcome = f"{self.target.metric} {value:.4g} at step {step:,}"
+        else:
+            verb = "diverged" if trial.has_diverged else "not reached"
+            outcome = f"{verb} by step {trial.least_steps:,}"
+        self.note(f"{name}: {outcome}{source}")
+        self._trials[candidate.digest, seed] = trial
+        return trial
+
+    def run_halfway(self, candidate: Candidate, seed: int) -> float:
+        """Returns the metric after half of the steps. The target must be infinite."""
+        key = ("halfway", candidate.digest, seed, self.target.metric)
+        name = f"{candidate.label}, seed {seed}"
+        points = _read_points(self.peers.run_on_first(lambda: self.journal.get(key)))
+        source = " (from the journal)" if points else ""
+        if not points:
+            half = math.ceil(candidate.scheme.train.steps / 2)
+            points = self._train(candidate, seed, name, half)
+            self.journal.put(key, points)
+        step, value = points[-1]
+        self.note(f"{name}: {self.target.metric} {value:.4g} at step {step:,}{source}")
+        return value
+
+    def _open_session(self, scheme: Scheme, root: Path, note: LogFn) -> Session:
+        return open_session(
+            scheme,
+            root,
+            peers=self.peers,
+            user_parts=self.user_parts,
+            user_data=self.user_data,
+            note=note,
+        )
+
+    def _train(
+        self, candidate: Candidate, seed: int, name: str, steps: int | None = None
+    ) -> list[Point]:
+        root, noted = candidate.root, time.monotonic()
+
+        def open_trial() -> Session:
+            if self._latest is None or self._latest[0] != candidate.digest:
+                self._latest = None
+                session = self._open_session(candidate.scheme, root, no_log)
+                self._latest = candidate.digest, session
+            return reseed(
+                self._latest[1],
+                seed,
+                root,
+                user_parts=self.user_parts,
+                has_user_data=self.user_data is not None,
+            )
+
+        def report(step: int, value: float) -> None:
+            nonlocal noted
+            if time.monotonic() - noted > PROGRESS_SECONDS:
+                self.note(f"{name}: step {step:,}: {self.target.metric} {value:.4g}")
+                noted = time.monotonic()
+
+        outcome = run_trial(
+            open_trial, ToTarget(self.target, steps=steps, report=report)
+        )
+        return outcome.require_points(name)
+
+
+def _read_points(value: object) -> list[Point]:
+    """Returns a curve of the journal, which is empty if it is missing or damaged."""
+    if isinstance(value, list):
+        with contextlib.suppress(TypeError, ValueError, OverflowError):
+            points = [(int(step), float(x)) for step, x in value]
+            return points if all(step > 0 for step, _ in points) else []
+    return []
+
+
+def make_synchronous(scheme: Scheme) -> Scheme:
+    """Returns the counterpart that averages exact gradients at every step.
+
+    Mesh, batch and optimizer stay, and so do the weights of the sites, which are part
+    of the objective.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Local
+        >>> scheme = Scheme(
+        ...     "a", replicas=[Replicas("site", consistency=Local(every=9))]
+        ... )
+        >>> make_synchronous(scheme).replicas == (Replicas("site"),)
+        True
+    """
+    replicas = []
+    for block in scheme.replicas:
+        topology = list_phases(block.centralization)[-1].value
+        weights = getattr(topology, "weights", "equal")
+        replicas.append(Replicas(block.axis, AllReduce(weights=weights)))
+    parallelism = [
+        replace(each, strategy=replace(each.strategy, compression=NoCompression()))
+        if isinstance(each.strategy, Zero | Pipeline)
+        else each
+        for each in scheme.parallelism
+    ]
+    return replace(
+        scheme, replicas=tuple(replicas), parallelism=tuple(parallelism), policy=None
+    )

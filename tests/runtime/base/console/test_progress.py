@@ -1,0 +1,219 @@
+import io
+import time
+from unittest import mock
+
+import pytest
+
+from diamond.runtime.base.console import progress
+from diamond.runtime.base.console.progress import (
+    ProgressLines,
+    StatusLine,
+    format_duration,
+)
+from diamond.runtime.base.console.progress_bar import ProgressBar, open_progress
+
+
+class Terminal(io.StringIO):
+    def isatty(self):
+        return True
+
+
+def test_a_terminal_gets_a_bar_and_a_file_gets_lines():
+    assert isinstance(open_progress(Terminal()), ProgressBar)
+    assert isinstance(open_progress(io.StringIO()), ProgressLines)
+
+
+def test_an_idle_terminal_has_a_timer_that_spares_a_question():
+    display = open_progress(stream := Terminal())
+    with display.show_idle(lambda: "waiting for [/Oslo]"):
+        with display.pause():
+            stream.write("take part?")
+            display.note("no")
+        display.start(0, 9)
+        display.stop()
+    before, after = stream.getvalue().split("take part?no\n")
+    assert "waiting for [/Oslo]" in before
+    assert "waiting for [/Oslo]" in after.rpartition("step 0/9")[2]
+
+
+def test_a_bar_names_the_steps_of_earlier_losses():
+    display = open_progress(stream := Terminal())
+    display.start(3, 9)
+    display.report_remote_loss(2, 0.5)
+    display.report_evaluation(0, {"loss": 4.0})
+    display.stop()
+    assert "step 3/9  loss 0.5 at step 2" in stream.getvalue()
+    assert "held-out loss 4 at step 0" in stream.getvalue()
+
+
+class Clock:
+    """A clock that stands still until it is told otherwise."""
+
+    def __init__(self):
+        self.now = 100.0
+
+    def monotonic(self):
+        return self.now
+
+
+@pytest.fixture
+def hands(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(progress.time, "monotonic", clock.monotonic)
+    return clock
+
+
+def test_lines_come_every_so_often_and_at_the_end(hands):
+    stream = io.StringIO()
+    lines = ProgressLines(stream)
+    lines.start(0, 30)
+    for step in range(1, 31):
+        hands.now += 0.5
+        lines.advance(step)
+        if step % 4 == 0 or step == 30:
+            lines.report_metrics(1 / step, 5000.0)
+    assert stream.getvalue().splitlines() == [
+        "step 10/30  loss 0.125  5,000 examples/s  10 s left",
+        "step 20/30  loss 0.0625  5,000 examples/s  5 s left",
+        "step 30/30  loss 0.03333  5,000 examples/s  0 s left",
+    ]
+
+
+def test_the_first_mean_is_told_from_the_losses_before_it(hands):
+    stream = io.StringIO()
+    lines = ProgressLines(stream)
+    lines.start(0, 30)
+    hands.now += 6
+    lines.report_loss(1, 4.0)
+    lines.advance(1)
+    lines.report_metrics(2.0, 10.0)
+    hands.now += 6
+    lines.advance(11)
+    assert stream.getvalue().splitlines() == [
+        "step 1: loss 4",
+        "step 11/30  mean loss 2  10 examples/s  11 s left",
+    ]
+
+
+def test_a_slow_step_does_not_repeat_the_figures_of_an_earlier_one(hands):
+    stream = io.StringIO()
+    lines = ProgressLines(stream)
+    lines.start(10, 30)
+    lines.report_metrics(2.0, 10.0)
+    for step in (11, 12):
+        hands.now += 6
+        lines.advance(step)
+    assert stream.getvalue().splitlines() == [
+        "step 11/30  loss 2  10 examples/s",
+        "step 12/30",
+    ]
+
+
+def test_a_bar_shows_step_loss_throughput_and_time_left():
+    stream = Terminal()
+    bar = ProgressBar(stream)
+    bar.start(0, 1000)
+    bar.advance(50)
+    bar.advance(100)
+    bar.report_metrics(0.25, 12345.6)
+    bar.stop()
+    shown = stream.getvalue()
+    assert "step 100/1,000  loss 0.25  12,346 examples/s" in shown
+    assert "left" in shown
+
+
+def test_compiling_is_told_from_a_hang():
+    stream = Terminal()
+    bar = ProgressBar(stream)
+    with bar.show_activity("compiling"):
+        time.sleep(1.2)
+    bar.stop()
+    assert "compiling" in stream.getvalue()
+    assert "1 s" in stream.getvalue()
+
+
+def test_an_activity_frees_the_terminal_unless_more_is_shown(monkeypatch):
+    def is_cursor_hidden():
+        shown = stream.getvalue()
+        return shown.rfind("\x1b[?25l") > shown.rfind("\x1b[?25h")
+
+    monkeypatch.setenv("TERM", "xterm")
+    bar = ProgressBar(stream := Terminal())
+    with bar.show_activity("planning"):
+        with bar.show_activity("tracing"):
+            pass
+        assert is_cursor_hidden()
+    assert not is_cursor_hidden()
+    bar.start(0, 10)
+    with bar.show_activity("evaluating"):
+        pass
+    assert is_cursor_hidden()
+    bar.stop()
+
+
+def test_lines_say_what_takes_time(hands):
+    stream = io.StringIO()
+    lines = ProgressLines(stream)
+    with lines.show_activity("compiling"):
+        assert stream.getvalue() == "compiling ...\n"
+    with lines.show_activity("compiling"):
+        hands.now += 2.5
+    assert stream.getvalue() == ("compiling ...\ncompiling ...\ncompiling took 2.5 s\n")
+
+
+def test_time_left_is_extrapolated_without_what_happens_once(hands):
+    status = StatusLine(step=10, num_steps=110)
+    # The first step, one after compiling another program, and one after an evaluation.
+    once = {11: 30, 15: 10, 20: 40}
+    for step in range(11, 31):
+        hands.now += 0.5 + once.get(step, 0)
+        if step == 15:
+            status.exclude_time(10)
+        status.advance(step)
+        assert ("left" in status.render()) == (step >= 13)
+    assert status.render() == "step 30/110  40 s left"
+
+
+def test_clock():
+    assert [format_duration(each) for each in (0.4, 59, 60, 3600)] == [
+        "0 s",
+        "59 s",
+        "1:00",
+        "1:00:00",
+    ]
+
+
+@pytest.mark.parametrize(("rate", "shown"), [(0.262, "0.26"), (0.004, "0.004")])
+def test_a_short_and_slow_run_ends_with_a_mean_and_a_rate(rate, shown):
+    stream = io.StringIO()
+    lines = ProgressLines(stream)
+    lines.start(0, 8)
+    lines.report_loss(8, 0.053)
+    lines.advance(8)
+    lines.report_metrics(1.195, rate)
+    assert stream.getvalue() == f"step 8/8  mean loss 1.195  {shown} examples/s\n"
+
+
+def test_a_long_activity_says_that_it_goes_on(hands, monkeypatch):
+    repeat = mock.MagicMock()
+    monkeypatch.setattr(progress, "repeat_in_background", repeat, raising=False)
+    with ProgressLines(stream := io.StringIO()).show_activity("compiling"):
+        repeat.return_value.__enter__.assert_called_once()
+        remind, seconds = repeat.call_args.args
+        hands.now += seconds
+        remind()
+    assert stream.getvalue().splitlines()[1] == "still compiling after 1:00"
+
+
+@pytest.mark.parametrize("kind", [io.StringIO, Terminal])
+@pytest.mark.parametrize("second_step", [1, 2])
+def test_only_a_step_that_lasts_is_explained(kind, second_step, monkeypatch):
+    monkeypatch.setattr(progress, "repeat_in_background", lambda look, *_, **__: look)
+    display = open_progress(stream := kind())
+    look = display.explain_long_steps(lambda: "computing for 1:10")
+    display.start(0, 9)
+    for step in (1, second_step):
+        display.advance(step)
+        look()
+    display.stop()
+    assert ("computing for 1:10" in stream.getvalue()) == (second_step == 1)

@@ -1,0 +1,143 @@
+"""A run's checkpoints carry its place in the data across changes of its batch."""
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+import diamond
+from diamond.dsl.load import load_text
+from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.loading import collect_inputs, read_rules
+from diamond.runtime.base.processes import ALONE
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints import CheckpointReader
+from diamond.runtime.core.data.old_formats import CURRENT
+from diamond.runtime.core.data.place import Place
+from diamond.runtime.core.training.saving.places import measure_batch
+from diamond.runtime.failures import SetupError
+from diamond.runtime.inference.trained_run import read_run
+
+NUM_TOKENS = 240
+
+
+class Counter(nnx.Module):
+    """Under SGD with a rate of 1, an entry counts how often its token is read."""
+
+    def __init__(self):
+        self.counts = nnx.Param(jnp.zeros(NUM_TOKENS + 1))
+
+    def __call__(self, x):
+        return self.counts[...][x]
+
+
+@pytest.fixture
+def train(tmp_path):
+    np.save(tmp_path / "a.npy", np.arange(NUM_TOKENS + 1))
+
+    def train(steps, batch, out="run", poison=-1, context=4, **options):
+        def loss(model, rows):
+            return -(
+                model(rows["x"]) * jnp.where(rows["x"] == poison, jnp.nan, 1)
+            ).sum()
+
+        scheme, _ = load_text(f"""
+            data text {{
+              files = "a.npy"; context = {context}; batch = {batch}; held_out = 0
+            }}
+            train {{
+              optimizer = sgd(lr = 1.0); steps = {steps}; archive = 4; checkpoint = 4
+              non_finite = skip
+            }}""")
+        options |= {"model": Counter(), "loss": loss, "change": True, "progress": False}
+        diamond.run(scheme, tmp_path / out, tmp_path, **options)
+        [counts] = read_run(tmp_path / out).tensors.values()
+        return np.asarray(counts)[:NUM_TOKENS]
+
+    return train
+
+
+def test_a_run_and_its_branch_read_each_token_once(train, tmp_path):
+    train(4, 3)
+    train(7, 7)
+    assert (train(10, 9) == 1).all()
+    origin = tmp_path / "run/checkpoints/step-00000004"
+    train(7, 9, "branch", branch_from=origin)
+    assert (train(10, 7, "branch", branch_from=origin) == 1).all()
+
+
+@pytest.mark.filterwarnings("ignore:D066")
+def test_skipped_batches_count_as_read(train, tmp_path):
+    poison = train(1, 3, "first").argmax()
+    train(4, 3, poison=poison)
+    assert CheckpointReader(tmp_path / "run/checkpoints").metadata(4)["left_out"] == [0]
+    assert np.bincount(train(9, 9).astype(int)).tolist() == [12, NUM_TOKENS - 12]
+
+
+def test_the_place_of_a_damaged_checkpoint_is_not_used(train, tmp_path):
+    train(8, 3)
+    state = tmp_path / "run/checkpoints/step-00000008/state"
+    max(x for x in state.rglob("*") if x.is_file()).write_bytes(b"?")
+    with pytest.raises(SetupError, match=r"from step 4.* repeat the command"):
+        train(10, 8)
+    assert (train(10, 8) == 1).all()
+
+
+def test_an_epoch_keeps_its_length_under_the_context_of_the_data(train):
+    train(4, 3)
+    with pytest.raises(SetupError, match=r"set train\.steps=36 "):
+        train("1 epochs", 3, context=2)
+    assert (train(36, 3, context=2) == 1).all()
+
+
+def test_a_run_of_format_4_is_still_known_without_its_checkpoints(
+    copy_release, tmp_path
+):
+    copy_release("0.4.0")
+    rules = read_rules(tmp_path / "run", ALONE)
+    np.save(tmp_path / "a.npy", np.arange(999))
+    scheme, _ = load_text('data text { files = "a.npy" }')
+    data = open_scheme_data(scheme, tmp_path, rules=rules)
+    assert not read_rules(tmp_path, ALONE).shuffles_windows
+    RunDirectory(tmp_path).write_inputs(collect_inputs(scheme, data, rules))
+    assert read_rules(tmp_path, ALONE).shuffles_windows
+
+
+@pytest.mark.parametrize("partition", ["", "; partition = even"])
+def test_rows_go_on_where_they_were(partition, tmp_path):
+    np.savez(tmp_path / "a.npz", x=np.arange(60.0)[:, None], y=np.arange(60) % 2)
+    place, seen = Place(), []
+    for first, stop, batch in (0, 3, 4), (3, 5, 14), (5, 15, 2):
+        scheme, _ = load_text(f"""
+            data arrays {{
+              file = "a.npz"; held_out = 0
+              batch = {batch}{partition}
+            }}
+            mesh {{ site = 2 }}
+            replicas over site {{ }}""")
+        place = place.resize(measure_batch(scheme, first))
+        data = open_scheme_data(scheme, tmp_path, rules=CURRENT._replace(place=place))
+        seen += [x for step in range(first, stop) for [x] in data.batch_at(step)["x"]]
+    assert sorted(seen) == [*range(60)]
+
+
+def test_sites_that_add_text_are_warned_of_their_held_out_text(tmp_path, capsys):
+    def train(steps):
+        scheme, _ = load_text(f"""
+            data text {{
+              files = "{{site}}*.txt"; context = 4; batch = 2; partition = files
+            }}
+            mesh {{ site = 2 }}
+            replicas over site {{ }}
+            train {{ optimizer = sgd(lr = {steps}.0); steps = {steps} }}""")
+        parts = {"model": Counter(), "loss": lambda model, x: model(x["x"]).mean()}
+        diamond.run(scheme, tmp_path / "run", tmp_path, change=True, **parts)
+
+    for site in "01":
+        (tmp_path / f"{site}.txt").write_text("some text " * 20)
+    train(1)
+    train(2)
+    assert "warning" not in capsys.readouterr().err
+    (tmp_path / "1b.txt").write_text("more text " * 20)
+    train(3)
+    assert "hold out some that it has trained on" in capsys.readouterr().err

@@ -1,0 +1,171 @@
+"""Every way to start a run makes the same checks before its first step."""
+
+import contextlib
+import json
+
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import nnx
+
+import diamond
+from diamond.dsl.emit import emit_scheme
+from diamond.dsl.load import load_text
+from diamond.runtime.actors import launch
+from diamond.runtime.assembly import run
+from diamond.runtime.assembly.data import open_scheme_data
+from diamond.runtime.assembly.session import open_session
+from diamond.runtime.core.training.saving.run_directory import open_run
+from diamond.runtime.failures import DataError, InvalidSchemeError
+from diamond.runtime.federation.coordinator import serve
+from diamond.runtime.federation.messages import protocol
+from diamond.runtime.federation.site.replicas.setup import SiteSetup
+from diamond.runtime.federation.spec import summaries
+from diamond.runtime.federation.state.record import Record
+from tests.helpers.studies import KilledError, Watcher, kill
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*(`spread`|parts of a batch)")
+
+
+def line(*, rngs: nnx.Rngs):
+    return nnx.Linear(1, 1, rngs=rngs)
+
+
+def wrapping(model, batch):
+    return model(batch["x"] - 1).mean()
+
+
+def spreading(model, batch):
+    outputs = model(batch["x"])[:, 0]
+    return outputs.mean(), {"spread": jnp.abs(outputs).mean()}
+
+
+def pairing(model, batch):
+    outputs = model(batch["x"])
+    return outputs.mean(), {"spread": outputs.reshape(-1, 2).sum(0).std()}
+
+
+def counting(shrinks: bool = False):
+    def make_batch(step):
+        return {"x": np.ones((8 - 2 * step * shrinks, 1), np.uint8)}
+
+    return diamond.dataset(make_batch)
+
+
+def load(data, train, model="line { }"):
+    diamond.model(line), diamond.data(counting)
+    for loss in (wrapping, spreading, pairing):
+        diamond.loss(loss)
+    return load_text(f"""
+        model {model}
+        data {data}
+        train {{ steps = 4; evaluate = 2; {train} }}
+        mesh {{ site = 2 }}
+        replicas over site {{ consistency = local(every = 2) }}
+    """)[0]
+
+
+def on_mesh(scheme, root, watcher):
+    run.run_session(open_session(scheme, root), root / "run", watcher)
+
+
+def on_actors(scheme, root, watcher):
+    limits = {"min_members": 1, "num_spares": 0, "max_restarts": 0}
+    launch.launch_islands(
+        scheme, None, watcher, root=root, run_dir=root / "run", **limits
+    )
+
+
+def at_coordinator(scheme, root, watcher):
+    summary = summaries.summarize(scheme, open_scheme_data(scheme, root), 0)
+    gathered = {protocol.SUMMARY: [summary] * 2}
+    with open_run(root / "run", scheme.name):
+        (root / "run" / "sites").mkdir()
+        Record(scheme=emit_scheme(scheme), gathered=gathered).write(root / "run")
+    options = serve.ServeOptions(root=root, run_dir=root / "run", listen="127.0.0.1:1")
+    serve.serve_sites(scheme, options, watcher)
+
+
+class Echo(list):
+    """A coordinator at which the other site has said the same."""
+
+    send = list.append
+
+    def receive(self):
+        values = json.loads(json.dumps([self[-1].header["value"]] * 2))
+        return protocol.Gathered(values)
+
+
+def at_site(scheme, root, watcher):
+    link, setup = Echo(), SiteSetup(scheme, 0, root, {}, True, watcher.note)
+    try:
+        setup.open_spec(link, lambda *_: None, "")
+    finally:
+        assert [message.kind for message in link] == [protocol.SUMMARY]
+
+
+@pytest.fixture(params=[on_mesh, on_actors, at_coordinator, at_site])
+def start(request, tmp_path, monkeypatch):
+    """Starts a run, ends it where it would begin to train, and returns its notes."""
+    for site in range(2):
+        x = np.arange(20, dtype=np.float32)[:, None]
+        np.savez(tmp_path / f"{site}.npz", x=x, y=x)
+        np.savez(
+            tmp_path / f"{site}odd.npz", x=x[: 10 + 10 * site], y=x[: 10 + 10 * site]
+        )
+    monkeypatch.setattr(run, "open_run", lambda *_, **__: kill())
+    monkeypatch.setattr(launch, "open_run", lambda *_, **__: kill())
+    monkeypatch.setattr(serve.Authority, "create", lambda *_, **__: kill())
+
+    def start(*scheme):
+        watcher = Watcher()
+        with contextlib.suppress(KilledError):
+            request.param(load(*scheme), tmp_path, watcher)
+        return "\n".join(watcher.notes)
+
+    start.has_rows = request.param is not at_coordinator
+    return start
+
+
+def arrays(name=""):
+    file = f"{{site}}{name}.npz"
+    return f'arrays {{ file = "{file}"; batch = 8; held_out = 0.1; partition = files }}'
+
+
+def test_an_unknown_metric_is_refused(start):
+    with pytest.raises(InvalidSchemeError, match="unknown metric `width`"):
+        start("counting { }", "loss = spreading; keep = best(metric = width)")
+
+
+def test_idle_settings_and_narrow_arithmetic_are_named(start):
+    notes = start("counting { }", "loss = wrapping; keep = best")
+    assert "`keep` has no effect" in notes
+    assert "computes in uint8" in notes
+
+
+def test_the_direction_of_an_own_metric_is_named(start):
+    notes = start(arrays(), "loss = spreading; keep = best(metric = spread)")
+    assert notes.count("a higher `spread`") == 1
+
+
+# Sites are refused any held-out examples for a loss that compares them.
+@pytest.mark.parametrize("start", [on_mesh, on_actors], indirect=True)
+def test_held_out_examples_that_the_loss_cannot_take_are_refused(start):
+    start(arrays(), "loss = pairing")
+    with pytest.raises(InvalidSchemeError, match="fails on the last 3 held-out"):
+        start(arrays("odd"), "loss = pairing")
+
+
+def test_a_site_holds_the_plan_against_its_total_before_it_sends(tmp_path):
+    policies, link = {tmp_path / "sent": diamond.Policy(bytes=10)}, Echo()
+    scheme = load("digits { batch = 8 }", "", "mlp { width = 4; layers = 1 }")
+    setup = SiteSetup(scheme, 0, tmp_path, policies, True, print)
+    with pytest.raises(InvalidSchemeError, match="would leave this site in 4 steps"):
+        setup.open_spec(link, lambda *_: None, "")
+    assert not link
+
+
+def test_batches_that_vary_are_refused_where_they_are_read(start):
+    refusal = pytest.raises(DataError, match="step 1")
+    with refusal if start.has_rows else contextlib.nullcontext():
+        assert "warning" not in start("counting { shrinks = true }", "loss = spreading")
