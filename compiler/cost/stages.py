@@ -34,14 +34,14 @@ Process = Iterator[float | None]
 class Transfer(NamedTuple):
     """The seconds for which a message occupies an uplink and then a downlink.
 
-    `hub` has those for which it occupies the coordinator's link meanwhile, on its way
+    `relay` has those for which it occupies the coordinator's link meanwhile, on its way
     in and on its way out. A message that `is_direct` bypasses the coordinator.
     """
 
     upload: float = 0.0
     download: float = 0.0
     latency: float = 0.0
-    hub: tuple[float, float] = (0.0, 0.0)
+    relay: tuple[float, float] = (0.0, 0.0)
     is_direct: bool = False
 
 
@@ -98,7 +98,7 @@ class _Simulation:
         self._order = itertools.count()  # Simultaneous events keep their order.
         # The times from which each host's uplink and downlink are free.
         self._uplinks, self._downlinks = [0.0] * len(stages), [0.0] * len(stages)
-        self._hub = [0.0, 0.0]  # the same for the coordinator, inward and outward
+        self._relay_in = self._relay_out = 0.0  # the same for the coordinator's link
         self._unread = [Counter[str]() for _ in stages]  # messages by their topic
         self._waiting: set[int] = set()
         self._ends: list[list[float]] = [[] for _ in stages]
@@ -178,8 +178,8 @@ class _Simulation:
                 self._schedule(start + sent.latency, stream)
             return
         end = self._uplinks[host] = max(self._uplinks[host], self._now) + sent.upload
-        self._hub[0] = max(self._hub[0], self._now) + sent.hub[0]
-        arrival = max(end, self._hub[0]) + sent.latency
+        self._relay_in = max(self._relay_in, self._now) + sent.relay[0]
+        arrival = max(end, self._relay_in) + sent.latency
         for other in to:
             self._schedule(arrival, partial(self._relay, other, topic, sent))
 
@@ -190,9 +190,9 @@ class _Simulation:
         self._schedule(end + sent.latency, partial(self._deliver, host, topic))
 
     def _relay(self, host: int, topic: str, sent: Transfer) -> None:
-        self._hub[1] = max(self._hub[1], self._now) + sent.hub[1]
-        end = max(max(self._downlinks[host], self._now) + sent.download, self._hub[1])
-        self._downlinks[host] = end
+        self._relay_out = max(self._relay_out, self._now) + sent.relay[1]
+        end = max(self._downlinks[host], self._now) + sent.download
+        self._downlinks[host] = end = max(end, self._relay_out)
         self._schedule(end + sent.latency, partial(self._deliver, host, topic))
 
     def _deliver(self, host: int, topic: str) -> None:

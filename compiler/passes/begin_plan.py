@@ -65,11 +65,12 @@ def describe_axis_link(scheme: Scheme, name: str) -> dict[str, Any]:
     if (link := site_hardware.find_link(scheme, name)) is None:
         return {}
     own = site_hardware.find_slowest_rates(link)
-    hub = site_hardware.find_slowest_rates(site_hardware.find_hub_link(scheme))
+    coordinator_link = site_hardware.find_coordinator_link(scheme)
+    shared = site_hardware.find_slowest_rates(coordinator_link)
     # All devices share the coordinator's link, on which their uploads come down.
     count = math.prod(axis.size for axis in scheme.mesh)
-    up, down = min(own.up, hub.down / count), min(own.down, hub.up / count)
-    relay = up, down, own.latency + hub.latency
+    up, down = min(own.up, shared.down / count), min(own.down, shared.up / count)
+    relay = up, down, own.latency + shared.latency
     fields = {"bandwidth": own.bandwidth, "latency": own.latency}
     is_plain = name != scheme.mesh[0].name or (relay == own and up == down)
     return fields | {"relay": () if is_plain else relay}

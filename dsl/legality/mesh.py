@@ -58,10 +58,13 @@ def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
         is_link = block == "hardware"
         consequence = ", so its link has no effect" if is_link else ""
         for name in names:
-            is_hub = is_link and name == site_hardware.COORDINATOR
-            if name in mesh_names or (is_hub and site_hardware.find_hub_link(scheme)):
+            if name in mesh_names:
                 continue
-            fix = "add the sites' `link`" if is_hub else f"add `{name} = ...` to `mesh`"
+            fix = f"add `{name} = ...` to `mesh`"
+            if is_link and name == site_hardware.COORDINATOR:
+                if site_hardware.find_coordinator_link(scheme):
+                    continue
+                fix = "add the sites' `link`"
             yield Finding(
                 "D043" if is_link else "D040",
                 f"there is no axis `{name}` in the mesh{consequence}",

@@ -134,13 +134,14 @@ def _time_transfer(
     out, into = ([sites.find_host_rates(hosted, axis, x) for x in end] for end in ends)
     # The coordinator computes the exchanges of replicas, so those are never direct.
     is_direct = hosted.is_direct and axis == hosted.axis
-    hub_link = None if is_direct else sites.find_hub_link(hosted.scheme)
-    hub = sites.find_slowest_rates(hub_link)
+    relay_link = None if is_direct else sites.find_coordinator_link(hosted.scheme)
+    relay = sites.find_slowest_rates(relay_link)
     up, down = min(x.up for x in out), min(x.down for x in into)
     # The simulation charges the same latency on both ways, so it gets their mean.
-    latency = hub.latency + sum(max(x.latency for x in end) for end in (out, into)) / 2
+    latency = sum(max(x.latency for x in end) for end in (out, into)) / 2
+    latency += relay.latency
     bits = 8 * hosted.num_replicas  # All replicas share the coordinator's link.
-    relayed = bits * upload / hub.down, bits * download / hub.up
+    relayed = bits * upload / relay.down, bits * download / relay.up
     return Transfer(8 * upload / up, 8 * download / down, latency, relayed, is_direct)
 
 

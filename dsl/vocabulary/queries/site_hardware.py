@@ -12,8 +12,7 @@ from diamond.dsl.vocabulary.hardware import Device, T, as_tuple
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.scheme import Axis, Link, Scheme
 
-# The link of this name is the coordinator's own, unless the mesh has such an axis. In
-# the code it is the *hub*, since the links of all sites meet there.
+# The link of this name is the coordinator's own, unless the mesh has such an axis.
 COORDINATOR = "coordinator"
 
 
@@ -65,7 +64,7 @@ def scale_link(link: Link, bandwidth: float) -> Link:
     return Link(link.axis, up, link.latency, down)
 
 
-def find_hub_link(scheme: Scheme) -> Link | None:
+def find_coordinator_link(scheme: Scheme) -> Link | None:
     """Returns the coordinator's own link, which counts only beside the sites' links."""
     hosted = find_hosted_pipeline(scheme)
     axes = hosted.axes if hosted else scheme.mesh[:1]

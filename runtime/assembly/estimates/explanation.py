@@ -29,7 +29,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     has_private_files,
     is_masked,
 )
-from diamond.dsl.vocabulary.queries.site_hardware import find_hub_link
+from diamond.dsl.vocabulary.queries.site_hardware import find_coordinator_link
 from diamond.runtime.assembly.estimates.run import Answer, are_apart
 from diamond.runtime.assembly.estimates.whole_run import measure_data, price_whole_run
 from diamond.runtime.base import targets
@@ -72,7 +72,7 @@ def find_engine(
         )
     if not engine and served:
         is_apart = are_apart(scheme, scheme.mesh[:1], CLUSTER_BANDWIDTH)
-        engine = "actors" if is_apart or find_hub_link(scheme) else None
+        engine = "actors" if is_apart or find_coordinator_link(scheme) else None
     return engine or "mesh"
 
 

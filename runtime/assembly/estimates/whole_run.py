@@ -112,7 +112,7 @@ def measure_data(session: Session) -> DataSizes:
     has_base = session.scheme.train.pretrained or session.task.load_weights
     hub_shards = None
     if has_base:
-        # This is deferred, since a run without a pretrained model needs none of `hub`.
+        # This is deferred, since a run without a pretrained model needs no extension.
         from diamond.runtime.extensions.external_models.pretrained.shards import (
             find_hub_shards,
         )
@@ -393,7 +393,7 @@ class _Bill:
         }
         sizes = *self._carried[:, -1], _PROGRAM_BYTES + memory, disk
         keys = "sent_bytes", "received_bytes", "memory_bytes", "disk_bytes"
-        hub = dict(zip(keys, sizes, strict=True))
+        needs = dict(zip(keys, sizes, strict=True))
         base = self._repeat(self._count_base_bytes())
         disks = (4 + bool(self._train.keep)) * self._state + self._frozen + base
         return WholeRun(
@@ -401,7 +401,7 @@ class _Bill:
             parts=self._parts,
             num_evaluated=count,
             links=links,
-            coordinator=hub,
+            coordinator=needs,
             site_disk_bytes=[*disks],
             start_bytes=base.max(),
             start_seconds=self._time(_relay(0, FRAME_RATIO * base, True)).max(),
@@ -426,8 +426,8 @@ class _Bill:
         if axis is None:
             return np.max([self._time(sent, each) for each in hosted.axes], axis=0)
         rates = [sites.find_host_rates(hosted, axis, int(x)) for x in self._sites]
-        hub = sites.find_slowest_rates(sites.find_hub_link(hosted.scheme))
-        return 8 * sent / np.transpose([(x.up, x.down) for x in (*rates, hub)])
+        rates += [sites.find_slowest_rates(sites.find_coordinator_link(hosted.scheme))]
+        return 8 * sent / np.transpose([(x.up, x.down) for x in rates])
 
     def _repeat(self, by_stage: Any) -> Any:
         """Turns the figures of each stage into an array whose last dim is by site."""
