@@ -163,16 +163,21 @@ def test_the_actors_name_no_extension():
 
 
 def test_the_digits_train_without_any_extension(tmp_path):
+    (tmp_path / "digits.diamond").write_text(
+        "model mlp { layers = 0 }; data digits { batch = 8 }; train { steps = 1 }"
+    )
     hidden = [f"diamond.runtime.{name}" for name in ("extensions", "federation")]
     program = f"""
 import sys
 sys.modules.update(dict.fromkeys({hidden}))
 import diamond
-model, train = diamond.Mlp(layers=0), diamond.Train(steps=1)
-scheme = diamond.Scheme("digits", model, diamond.Digits(batch=8), train)
-assert diamond.run(scheme, "run", progress=False).steps == 1
+from diamond.runtime.cli import main
+assert diamond.run(diamond.load("digits.diamond"), "script", progress=False).steps == 1
+sys.argv[1:] = "run", "digits.diamond", "--out", "run"
+main()
 """
     subprocess.run([sys.executable, "-c", program], check=True, cwd=tmp_path)
+    assert (tmp_path / "run/checkpoints/step-00000001").is_dir()
 
 
 def test_exchanges_know_nothing_of_how_a_copy_is_cut_up():

@@ -36,6 +36,7 @@ from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.base import targets
 from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.federation.generation.stages import open_stage_decoder
 from diamond.runtime.inference.decoders import CHUNK_TOKENS
@@ -59,7 +60,7 @@ def open_job(model: str, root: Path) -> StageJob:
     (root / "base/config.json").write_text(json.dumps(make_config(model)))
     (root / "cards.diamond").write_text(SCHEME + write_stages(3))
     hosted = find_hosted_pipeline(diamond.load(root / "cards.diamond"))
-    session = open_joined_session(hosted, root, lacks_weights=True)
+    session = open_joined_session(hosted, root, reading=ReadOptions(lacks_weights=True))
     return StageJob(hosted, session, RunDirectory(root))
 
 

@@ -38,6 +38,7 @@ from diamond.runtime.assembly.estimates.explanation import (
 from diamond.runtime.assembly.estimates.stages import report_stages
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base import targets
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.tools.autoconfig.pipelines import format_codec, make_leanest
 
@@ -161,7 +162,7 @@ def compile_cards(
         scheme = diamond.load(root / "cards.diamond", overrides)
         # With a separator, the rows hold packed documents.
         data = replace(diamond.open_data(scheme, root=root), separator=0)
-        options = {"user_data": data, "lacks_weights": True}
+        options = {"user_data": data, "reading": ReadOptions(lacks_weights=True)}
         if hosted := find_hosted_pipeline(scheme):
             return compile_stages(hosted, root, **options)
         return [compile_whole(scheme, root, **options)]

@@ -34,6 +34,7 @@ from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.base.targets import describe_devices
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.devices import count_usable_bytes
 
 RESULTS = Path(__file__).with_suffix(".json")
@@ -133,7 +134,7 @@ def iter_stages(path: Path, compiled: Container[int]) -> Iterator[Stage]:
         data = replace(diamond.open_data(scheme, root=path.parent), separator=0)
     hosted = find_hosted_pipeline(scheme)
     session = open_joined_session(
-        hosted, path.parent, lacks_weights=True, user_data=data
+        hosted, path.parent, reading=ReadOptions(lacks_weights=True), user_data=data
     )
     hosted = hosted._replace(scheme=hosted.split_stages(session.scheme))
     task = session.task

@@ -31,6 +31,7 @@ from diamond.compiler.cost.step_time import estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimation.estimates import add_work_on
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.core.data.options import ReadOptions
 
 H100 = look_up_machine("h100", "bf16")
 NVLINK = "link chip = 2400 Gbit/s, 3 us"
@@ -191,7 +192,9 @@ def plan_run(run: Run) -> Plan:
         (root / "base/config.json").write_text(json.dumps(run.base))
         (root / "run.diamond").write_text(write_scheme(run))
         scheme = diamond.load(root / "run.diamond")
-        session = open_session(scheme, root, engine=None, lacks_weights=bool(run.base))
+        session = open_session(
+            scheme, root, engine=None, reading=ReadOptions(lacks_weights=bool(run.base))
+        )
         return add_work_on(H100, session.plan, session.task, session.step_shapes)
 
 

@@ -48,6 +48,7 @@ from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system import waits
 from diamond.runtime.core.data import Batch
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.training.controller import RunController
 from diamond.runtime.core.training.profiler import Profiler
 from diamond.runtime.core.training.schedule import make_schedule
@@ -136,9 +137,8 @@ def run_member(
     num_devices = hosted.num_host_devices if hosted else count_member_devices(scheme)
     devices = prepare_devices(num_devices, precision=scheme.train.precision)
     if hosted:
-        session = open_joined_session(
-            hosted, root, run_dir=run_dir, may_lack_shards=True
-        )
+        reading = ReadOptions(may_lack_shards=True)
+        session = open_joined_session(hosted, root, run_dir=run_dir, reading=reading)
     else:
         session = open_session(scheme, root, engine=None, run_dir=run_dir)
         check_pretrained(session, run_dir)

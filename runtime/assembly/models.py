@@ -78,6 +78,8 @@ def build_task(
     examples: Examples,
     options: ReadOptions,
     has_own_data: bool = False,
+    *,
+    cuts_blocks: bool = False,
 ) -> BuiltTask:
     """Builds the model, loss and optimizer, starting from any pretrained weights.
 
@@ -90,6 +92,7 @@ def build_task(
         has_own_data: Whether the user has made the data with `diamond.dataset`.
             Diamond's own readers give images with their channels last, but the user's
             may have any layout.
+        cuts_blocks: As for `make_task`.
 
     Raises:
         ValueError: If the model, data, loss and optimizer are incompatible.
@@ -97,7 +100,7 @@ def build_task(
 
     def make_task(parts: UserParts) -> Task:
         try:
-            task = parts.make_task(scheme, *examples)
+            task = parts.make_task(scheme, *examples, cuts_blocks=cuts_blocks)
         except NameError as error:
             if (axis := find_unbound_axis(error)) is None:
                 raise

@@ -35,7 +35,6 @@ from diamond.runtime.base.processes.peers import (
 from diamond.runtime.base.storage.program_cache import close_cache_if_protected
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import LogFn, no_log
-from diamond.runtime.core.data.old_formats import Rules
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.python.user_arrays import FORMS
 from diamond.runtime.core.data.sites.dataset import SiteDataset
@@ -56,6 +55,7 @@ from diamond.runtime.failures import (
     wrap_value_errors,
 )
 
+_USUAL_READING = ReadOptions()
 _NO_OVERLAP_MESSAGE = (
     "--overlap has no effect here: it needs `pipelined`, or `local` with a delay, over "
     "an all-reduce of several replicas, on the mesh engine"
@@ -77,10 +77,9 @@ def open_session(
     run_dir: Path | None = None,
     policies: Sequence[Policy] = (),
     descriptions: Descriptions | None = None,
-    rules: Rules | None = None,
-    lacks_weights: bool = False,
-    may_lack_shards: bool = False,
+    reading: ReadOptions = _USUAL_READING,
     resumes: tuple[Path, Path | None] | None = None,
+    cuts_blocks: bool = False,
 ) -> Session:
     """Loads a scheme's data, initializes the devices and builds the task.
 
@@ -105,14 +104,11 @@ def open_session(
         policies: Limits on the local sites' data, besides the scheme's own.
         descriptions: Gives a site's own file names, column names, codes and units, for
             a table that differs from what the scheme expects (`--site-data`).
-        rules: The rules by which an earlier release read data. If given, they replace
-            those that `run_dir` implies.
-        lacks_weights: Whether a pretrained transformer is known by its `config.json`
-            alone. Such a session can be explained and compiled, but not trained.
-        may_lack_shards: Whether files of its weights may be missing. Only the
-            parameters in the other files can then be loaded.
+        reading: Says which files of pretrained weights may be missing, and without a
+            `run_dir` by which rules the data is read. The rest is filled in here.
         resumes: The run's own directory and any checkpoint that it branches from, which
             tell its place in the data. The default is `run_dir`, without a branch.
+        cuts_blocks: As for `make_task`.
 
     Raises:
         SetupError: If devices are missing, or the processes cannot divide the mesh or
@@ -143,13 +139,11 @@ def open_session(
     with fail_together(peers):
         parts = models.add_imported(scheme, root, user_parts)
         # A stage fetches its own files, once the cut is known and its user has agreed.
-        if not may_lack_shards:
-            pretrained.fetch_pretrained(
-                scheme, root, note, needs_weights=not lacks_weights
-            )
-    rules = rules or loading.read_rules(run_dir, peers)
-    options = ReadOptions(root, log=note, rules=rules, lacks_weights=lacks_weights)
-    options = replace(options, may_lack_shards=may_lack_shards)
+        if not reading.may_lack_shards:
+            needs_weights = not reading.lacks_weights
+            pretrained.fetch_pretrained(scheme, root, note, needs_weights=needs_weights)
+    rules = loading.read_rules(run_dir, peers) if run_dir else reading.rules
+    options = replace(reading, root=root, log=note, rules=rules)
     scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
     place = None
     # A private run draws each batch anew, and must store nothing about its files.
@@ -201,7 +195,9 @@ def open_session(
     with wrap_value_errors():
         inputs = loading.collect_inputs(scheme, data, options.rules)
         if regime.has_gradients:
-            session = _open_gradients(scheme, data, template, parts, peers, options)
+            session = _open_gradients(
+                scheme, data, template, parts, peers, options, cuts_blocks=cuts_blocks
+            )
         elif parts.with_plugins(scheme) != NO_USER_PARTS:
             raise InvalidSchemeError(
                 f"`{term_name(scheme.model)}` learns by sums, and takes no model, "
@@ -235,19 +231,11 @@ def open_joined_session(hosted: HostedPipeline, root: Path, **options: Any) -> S
     `options` are those of `open_session`.
     """
     scheme = hosted.join_stages()
-    # A user's model is made to offer its blocks one by one only under this setting,
-    # which cuts it in the same way.
-    by_blocks = replace(scheme, train=replace(scheme.train, offload="parameters"))
-    session = open_session(by_blocks, root, engine=None, **options)
-    train = replace(session.scheme.train, offload=scheme.train.offload)
+    session = open_session(scheme, root, engine=None, cuts_blocks=True, **options)
     # The joined scheme has no pipeline, and so lacks the codec between the stages.
     with wrap_value_errors():
         check_own_codecs(hosted.scheme)
-    return replace(
-        session,
-        scheme=replace(session.scheme, train=train),
-        hosted_code=list_codec_code(hosted.scheme),
-    )
+    return replace(session, hosted_code=list_codec_code(hosted.scheme))
 
 
 def _open_gradients(
@@ -257,6 +245,8 @@ def _open_gradients(
     parts: UserParts,
     peers: Peers,
     options: ReadOptions,
+    *,
+    cuts_blocks: bool,
 ) -> Session:
     """Returns the session of a model that learns by gradients.
 
@@ -276,7 +266,7 @@ def _open_gradients(
     has_own_data = FORMS in data.fingerprint.preprocessing
     examples = models.Examples(data, shapes, read_batch, template)
     task, parts, files, describe_weights, model_inputs = models.build_task(
-        scheme, parts, examples, options, has_own_data
+        scheme, parts, examples, options, has_own_data, cuts_blocks=cuts_blocks
     )
     inputs = {CALL: describe_call(parts.loss, template, shapes)} if has_own_data else {}
     description = parts.describe(task)

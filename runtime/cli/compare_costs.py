@@ -148,15 +148,16 @@ def _plan_variant(
     from diamond.runtime.assembly.estimates.calibration import find_machine
     from diamond.runtime.assembly.run_storage import open_root
     from diamond.runtime.assembly.session import open_session
+    from diamond.runtime.core.data.options import ReadOptions
     from diamond.runtime.devices import keep_precision
     from diamond.runtime.extensions.external_models.pretrained.start import (
         warn_of_missing_weights,
     )
 
     root = open_root(data_root or Path(variant.file).parent, scheme, note)
-    lacks_weights = warn_of_missing_weights(scheme, root, note)
+    reading = ReadOptions(lacks_weights=warn_of_missing_weights(scheme, root, note))
     with keep_precision(), source_map.locate_errors():
-        session = open_session(scheme, root, engine=None, lacks_weights=lacks_weights)
+        session = open_session(scheme, root, engine=None, reading=reading)
         plan = session.estimate_activations()
         if (machine := find_machine(session.scheme, print_note)) is not None:
             plan = add_work_on(machine, plan, session.task, session.step_shapes)

@@ -12,6 +12,7 @@ import click
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH
 from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.storage.run_layout import has_table
 from diamond.runtime.base.storage.sites import label_sites
 from diamond.runtime.cli.output import print_json, print_summary
 from diamond.runtime.tools.reports.sections import Section, format_cell, format_section
@@ -45,13 +46,13 @@ def print_result(
         trained: A model that learns by sums. By default, it is read from the run.
         uncounted: The axes over which XLA chooses the messages, which no plan counts.
     """
-    from diamond.runtime.inference.sums import MAIN_TABLE, has_table, read_findings
-    from diamond.runtime.inference.trained_run import read_run
+    run_dir, findings = result.checkpoint.parent.parent, None
+    if has_table(run_dir):
+        # These load the extensions for tables and statistics, which few runs need.
+        from diamond.runtime.inference.sums import MAIN_TABLE, read_findings
+        from diamond.runtime.inference.trained_run import read_run
 
-    run_dir = result.checkpoint.parent.parent
-    findings = (
-        read_findings(trained or read_run(run_dir)) if has_table(run_dir) else None
-    )
+        findings = read_findings(trained or read_run(run_dir))
     if output_format == "json":
         data = {**_result_to_data(result), "wire_bytes_per_step": wire_bytes}
         if findings:

@@ -34,6 +34,7 @@ from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.storage.run_layout import has_table
 from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.base.weights.lazy import show_progress
 from diamond.runtime.base.weights.safetensors import SUFFIX, Tensors, write_tensors
@@ -63,7 +64,7 @@ from diamond.runtime.inference import (
 from diamond.runtime.inference import export_published as published
 from diamond.runtime.inference.merging import convert_weights
 from diamond.runtime.inference.predict import open_predictor
-from diamond.runtime.inference.sums import has_table, read_findings
+from diamond.runtime.inference.sums import read_findings
 from diamond.runtime.inference.table_files import write_table
 from diamond.runtime.inference.trained_run import TrainedRun, read_run
 

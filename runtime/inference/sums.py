@@ -8,7 +8,6 @@ results need.
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import NamedTuple
 
 import jax
@@ -24,9 +23,6 @@ from diamond.dsl.vocabulary.sums import (
     get_description,
     learns_by_sums,
 )
-from diamond.runtime.base.storage import files
-from diamond.runtime.base.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
-from diamond.runtime.base.storage.untrusted_json import parse_json
 from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.core.data.sites.doubts import GAPS, read_doubts, read_gaps
 from diamond.runtime.core.data.sites.flow import read_flow
@@ -35,7 +31,7 @@ from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.core.training.saving.saved_weights import read_weights
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.extensions.statistics.build import make_sums
-from diamond.runtime.extensions.statistics.columns import COLUMNS, read_columns
+from diamond.runtime.extensions.statistics.columns import read_columns
 from diamond.runtime.extensions.statistics.passes import IS_DONE
 from diamond.runtime.extensions.statistics.regressions.design import Design
 from diamond.runtime.extensions.tables.values import make_sort_key
@@ -129,23 +125,12 @@ class SumsPredictor:
         return arrays, {"columns": json.dumps(names)}
 
 
-def has_table(run_dir: Path) -> bool:
-    """Returns whether a run learned by sums, without reading a checkpoint."""
-    try:
-        data = files.read_regular(run_dir, INPUTS_FILE, MAX_INPUTS_BYTES)
-        return COLUMNS in parse_json(data)
-    except (OSError, ValueError, TypeError):
-        return False
-
-
-def read_fitted(session: Session, result: TrainingResult) -> TrainedRun | None:
-    """Returns the model of a finished run if it learned by sums, and otherwise None.
+def read_fitted(session: Session, result: TrainingResult) -> TrainedRun:
+    """Returns the model of a finished run that has learned by sums.
 
     All processes must call this, since Orbax reads a checkpoint in all of them
     together.
     """
-    if session.regime.has_gradients:
-        return None
     folder, step = result.checkpoint.parent, result.steps
     tensors = read_weights(CheckpointReader(folder, peers=session.peers), step)
     return TrainedRun(folder.parent, session.scheme, step, tensors, False)

@@ -27,6 +27,7 @@ from diamond.runtime.assembly.data import open_present_sites
 from diamond.runtime.assembly.estimates import probes
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.data.dataset import no_log
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.extensions.external_models.pretrained.start import (
     warn_of_missing_weights,
 )
@@ -81,7 +82,9 @@ def _trace_replica(scheme: Scheme, root: Path) -> OwnStep:
         root,
         engine=None,
         user_data=open_present_sites(scheme, root),
-        lacks_weights=warn_of_missing_weights(scheme, root, no_log),
+        reading=ReadOptions(
+            lacks_weights=warn_of_missing_weights(scheme, root, no_log)
+        ),
     )
     whole, task = session.plan, session.task
     shapes = resize_batch(session.step_shapes, whole.num_batch_shards, whole.repeats)

@@ -52,6 +52,9 @@ LEDGER_FILE = "sent.json"
 SENT_RECORD_FILE = ".sent"  # In the local copy of a bucket: what the bucket has.
 PRIVACY_FILE = "privacy.json"
 INPUTS_FILE = "inputs.json"
+# A model that learns by sums has the names of its columns under this key, both in that
+# file and in the summary of its data that a site sends to the coordinator.
+COLUMNS = "columns"
 PIN_FILE = "pretrained.json"
 # A sweep keeps its journal beside the run directories of its numbered trials.
 JOURNAL_FILE, TRIAL_PREFIX = "journal.jsonl", "trial-"
@@ -251,3 +254,12 @@ class RunDirectory:
     def student_dir(self, step: int) -> Path:
         """Returns the run directory for distilling the ensemble saved at `step`."""
         return self.path / f"student-{step:08}"
+
+
+def has_table(run_dir: Path) -> bool:
+    """Returns whether a run learned by sums, without reading a checkpoint."""
+    try:
+        data = files.read_regular(run_dir, INPUTS_FILE, MAX_INPUTS_BYTES)
+        return COLUMNS in parse_json(data)
+    except (OSError, ValueError, TypeError):
+        return False

@@ -74,6 +74,7 @@ def compile(
     with freeze_imports():
         from diamond.runtime.assembly.run_storage import open_root
         from diamond.runtime.assembly.session import open_session
+        from diamond.runtime.core.data.options import ReadOptions
         from diamond.runtime.extensions.external_models.pretrained.start import (
             warn_of_missing_weights,
         )
@@ -81,6 +82,7 @@ def compile(
     root = open_root(data_root or Path(file).parent, scheme, print_note)
     is_for_target = scheme.accelerator is not None and num_devices is None
     with source_map.locate_errors():
+        lacks_weights = warn_of_missing_weights(scheme, root, print_note)
         session = open_session(
             scheme,
             root,
@@ -88,7 +90,7 @@ def compile(
             engine=None if representation == "plan" or is_for_target else "mesh",
             num_devices=num_devices,
             force_virtual=is_for_target,
-            lacks_weights=warn_of_missing_weights(scheme, root, print_note),
+            reading=ReadOptions(lacks_weights=lacks_weights),
         )
         if representation == "plan":
             from diamond.compiler.plan.text import format_plan

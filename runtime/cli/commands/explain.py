@@ -162,6 +162,7 @@ def explain(
             as_warning,
             pass_warnings_and_waits,
         )
+        from diamond.runtime.core.data.options import ReadOptions
         from diamond.runtime.extensions.external_models.pretrained.start import (
             warn_of_missing_weights,
         )
@@ -185,7 +186,10 @@ def explain(
     sections: list[str] = []
     with source_map.locate_errors():
         lacks_weights = warn_of_missing_weights(scheme, root, print_note)
-        inputs: Any = {"user_data": local_data, "lacks_weights": lacks_weights}
+        inputs: Any = {
+            "user_data": local_data,
+            "reading": ReadOptions(lacks_weights=lacks_weights),
+        }
         open_mesh = partial(
             open_session,
             scheme,

@@ -127,7 +127,6 @@ def run(
             from diamond.runtime.base.console.progress_bar import open_progress
             from diamond.runtime.base.processes.peers import fail_together
             from diamond.runtime.core.training.period_log import read_wire_bytes
-            from diamond.runtime.inference.sums import read_fitted
             from diamond.runtime.tools.monitoring.tensorboard import (
                 tensorboard as open_tensorboard,
             )
@@ -163,7 +162,11 @@ def run(
                 profile=profile,
                 branch_from=checkpoint,
             )
-        trained, run_dir = read_fitted(session, result), result.checkpoint.parent.parent
+        trained, run_dir = None, result.checkpoint.parent.parent
+        if not session.regime.has_gradients:
+            from diamond.runtime.inference.sums import read_fitted
+
+            trained = read_fitted(session, result)
         if peers.rank != 0:
             return
         metrics = RunDirectory(run_dir).metrics

@@ -64,6 +64,8 @@ def route_blocks(
     objective: Objective,
     train: Train,
     shapes: BatchShapes | None,
+    *,
+    cuts_blocks: bool,
 ) -> FunctionalModule:
     """Returns the model with its blocks looped or recomputed, where the loss allows.
 
@@ -76,8 +78,8 @@ def route_blocks(
     if train.remat != "none" and not model.num_blocks:
         raise ValueError(f"`remat` finds no blocks in the model: {_ADVICE}")
     wants_loop = is_looped(model.num_blocks, train.remat)
-    # Stages on hosts of their own also ask for their blocks by this setting.
-    is_cut = model.num_blocks and train.offload == "parameters"
+    # A pipeline's stages and offloaded parameters both need the blocks one by one.
+    is_cut = model.num_blocks and (cuts_blocks or train.offload == "parameters")
     wants_chain = wants_loop or is_cut
     is_wrapped = is_cut or train.remat != "none"
     unrolled = _intercept(model, train.remat, False) if is_wrapped else model

@@ -78,6 +78,8 @@ def build_task(
     num_stacked: int = 0,
     inputs: Template = "x",
     shapes: BatchShapes | None = None,
+    *,
+    cuts_blocks: bool = False,
 ) -> Task:
     """Builds the task that trains a model.
 
@@ -90,6 +92,7 @@ def build_task(
             for pipelining, or 0 if they are not stacked.
         inputs: The arrays of a batch that the scheme's loss passes to the model.
         shapes: Those of a batch, to trace what is done with the model's blocks.
+        cuts_blocks: Whether the model will be cut between its blocks, for a pipeline.
 
     Raises:
         ValueError: If the optimizer or precision is incompatible with the parameters.
@@ -104,7 +107,7 @@ def build_task(
     check_dtypes(model, train.precision)
     # Users get the module as they wrote it.
     merge = functools.partial(_merge_measured, model)
-    model = route_blocks(model, objective, train, shapes)
+    model = route_blocks(model, objective, train, shapes, cuts_blocks=cuts_blocks)
     make_loss = functools.partial(_make_training_loss, model, objective)
     task = Task(
         init=widen_init(model.init) if train.precision == "fp64" else model.init,

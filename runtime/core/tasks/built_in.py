@@ -106,6 +106,8 @@ def make_built_in_task(
     data: Dataset | None,
     loss: LossFn | None,
     optimizer: optax.GradientTransformation | None,
+    *,
+    cuts_blocks: bool,
 ) -> Task:
     """Builds the task for `scheme.model`.
 
@@ -115,6 +117,7 @@ def make_built_in_task(
             here, relative to the working directory.
         loss: Optional override of the scheme's loss, `(model, batch) -> loss`.
         optimizer: Optional override of the scheme's optimizer.
+        cuts_blocks: As for `make_task`.
 
     Raises:
         ValueError: If the model, data and parallelism are incompatible.
@@ -174,7 +177,7 @@ def make_built_in_task(
     if loss is None:
         is_fixed = optimizer is None and not any(row.function for row in OPTIMIZERS)
         build = _build_cached if is_fixed else _build_model_task
-        return build(spec, train, stage_blocks, num_chunks, optimizer)
+        return build(spec, train, stage_blocks, num_chunks, cuts_blocks, optimizer)
     splits: list[Any] = [*iter_active_strategies(scheme, Pipeline, Sequence)]
     splits += iter_strategies(scheme, Expert)
     for split in splits:
@@ -183,7 +186,7 @@ def make_built_in_task(
     if not splits and spec.experts is not None and spec.experts.balance > 0:
         check_loss_of_outputs(_build_shard(spec, UNSHARDED), loss, shapes, None)
     task = _build_model_task(
-        spec, train, stage_blocks, num_chunks, optimizer, loss, shapes
+        spec, train, stage_blocks, num_chunks, cuts_blocks, optimizer, loss, shapes
     )
     # Under `tensor` alone XLA shards the model, so that the loss may read all of it.
     return (
@@ -214,6 +217,7 @@ def _build_model_task(
     train: Train,
     stage_blocks: tuple[int, ...] | None,
     num_chunks: int,
+    cuts_blocks: bool,
     optimizer: optax.GradientTransformation | None,
     loss: LossFn | None = None,
     shapes: BatchShapes | None = None,
@@ -232,7 +236,9 @@ def _build_model_task(
             late = () if has_head_anchors(config, spec.num_outputs) else ("head",)
             use = BlockUse("", is_looped(config.layers, train.remat), late)
             model = model._replace(block_use=use)
-        task = build_task(train, model, objective, optimizer, shapes=shapes)
+        task = build_task(
+            train, model, objective, optimizer, shapes=shapes, cuts_blocks=cuts_blocks
+        )
         is_narrow = isinstance(config, Transformer) and config.width <= MAX_TILED_WIDTH
         # A user's loss, weights, experts and variables may all tie examples together.
         is_plain = not (loss or task.weighted_loss or experts or task.variables)

@@ -73,6 +73,7 @@ def make_task(
     optimizer: optax.GradientTransformation | None = None,
     shapes: BatchShapes | None = None,
     inputs: Template = "x",
+    cuts_blocks: bool = False,
 ) -> Task:
     """Builds the task of a scheme, with optional overrides from Python.
 
@@ -88,6 +89,8 @@ def make_task(
         optimizer: Overrides the scheme's optimizer with an optax transformation.
         shapes: Batch shapes, to find what `model` does. Defaults to the data's shapes.
         inputs: The arrays of a batch that a built-in loss passes to `model`.
+        cuts_blocks: Whether the model will be cut between its blocks, for stages that
+            have hosts of their own.
 
     Raises:
         ValueError: If the model, data and loss are incompatible.
@@ -110,7 +113,9 @@ def make_task(
     if shapes is None and data is not None:
         shapes = data.example_shapes()
     if model is None:
-        task = make_built_in_task(scheme, data, loss, optimizer)
+        task = make_built_in_task(
+            scheme, data, loss, optimizer, cuts_blocks=cuts_blocks
+        )
     elif pipeline := next(iter_active_strategies(scheme, Pipeline), None):
         task = _make_pipeline_task(
             scheme, pipeline, model, loss, optimizer, shapes, inputs
@@ -119,10 +124,16 @@ def make_task(
         # This only looks for buffers, and hundreds of adapters are slow to build.
         objective = make_objective(scheme.train, loss, inputs, model=unadapted)
         task = build_task(
-            scheme.train, functionalize(model), objective, optimizer, 0, inputs, shapes
+            scheme.train,
+            functionalize(model),
+            objective,
+            optimizer,
+            inputs=inputs,
+            shapes=shapes,
+            cuts_blocks=cuts_blocks,
         )
         task = assign_dim_names(scheme, name_planned_dims(scheme, model, task))
-    task = expose_optimizer(task, scheme)
+    task = expose_optimizer(task, scheme, cuts_blocks=cuts_blocks)
     # Federated averaging can weight each site (data owner) by its number of examples.
     sites = data.counts if isinstance(data, SiteDataset) else ()
     return task._replace(site_examples=tuple(site.num_train for site in sites))
@@ -145,9 +156,11 @@ def _make_pipeline_task(
     if inspect_module(model, lambda module: hasattr(module, "locate_blocks")):
         raise_findings(check_unsharded(scheme, axis))
         full, name = functionalize(model), "the model"
-        # A model is made to offer its blocks one by one under this setting.
-        by_blocks = replace(train, offload="parameters", remat="none")
-        whole = build_task(by_blocks, full, objective, optimizer, 0, inputs, shapes)
+        # The stages recompute their own blocks.
+        plain = replace(train, remat="none")
+        whole = build_task(
+            plain, full, objective, optimizer, 0, inputs, shapes, cuts_blocks=True
+        )
         try:
             parts = make_section_parts(whole, full.num_blocks, train.remat, shapes)
         except NoSectionsError as error:

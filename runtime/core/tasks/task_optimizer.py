@@ -145,7 +145,7 @@ def make_optimizer(
     )
 
 
-def expose_optimizer(task: Task, scheme: Scheme) -> Task:
+def expose_optimizer(task: Task, scheme: Scheme, *, cuts_blocks: bool = False) -> Task:
     """Adapts a task's optimizer to the settings that need to look into it.
 
     There are three such settings. The optimizer `muon` updates most matrices by its own
@@ -173,10 +173,10 @@ def expose_optimizer(task: Task, scheme: Scheme) -> Task:
         task = task._replace(optimizer_traits=traits._replace(learning_rate=schedule))
     if has_population(scheme):
         task = vary_task(task, scheme.train.optimizer, (x.path for x in scheme.vary))
-    return _expose_eval_params(task, scheme) if traits.opaque else task
+    return _expose_eval_params(task, scheme, cuts_blocks) if traits.opaque else task
 
 
-def _expose_eval_params(task: Task, scheme: Scheme) -> Task:
+def _expose_eval_params(task: Task, scheme: Scheme, is_cut: bool) -> Task:
     """Marks an optimizer that keeps the model apart, or warns if it cannot be read."""
     state = jax.eval_shape(task.optimizer.init, task.abstract_params())
     if not find_eval_sources(name_optimizer_arrays(state)):
@@ -186,7 +186,8 @@ def _expose_eval_params(task: Task, scheme: Scheme) -> Task:
         "`average`": scheme.train.average is not None,
         # These keep the optimizer's state in another layout or memory.
         "`parameter_server`": bool(list_optimizing_servers(scheme)),
-        "`offload` or stages on their own hosts": scheme.train.offload != "none",
+        "`offload` or stages on their own hosts": is_cut
+        or scheme.train.offload != "none",
         "`rows`": any(iter_strategies(scheme, Rows)),
         # An evaluation would send what only a site's own data has shaped.
         "local steps on private data": may_differ

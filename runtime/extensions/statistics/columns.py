@@ -11,13 +11,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from diamond.dsl.vocabulary import Factors, Scheme
+from diamond.runtime.base.storage.run_layout import COLUMNS
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import format_value
 from diamond.runtime.core.tasks.sums_contract import Columns
-
-# The `Columns` are stored under this name, both in `inputs.json` and in the summary of
-# its data that a site sends to the coordinator.
-COLUMNS = "columns"
 
 
 def describe_columns(scheme: Scheme, data: Dataset) -> Columns:

@@ -17,7 +17,7 @@ from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.sums import Logistic, Regression
 from diamond.runtime.base.processes.peers import Peers, gather_results
-from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.run_layout import COLUMNS, RunDirectory
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.checkpoints.identity import Meta
 from diamond.runtime.core.data import Batch, Dataset
@@ -28,7 +28,7 @@ from diamond.runtime.core.training.engine import Backend, Outputs, Wrapper
 from diamond.runtime.core.training.metrics import NOT_CONVERGED
 from diamond.runtime.core.training.session import Method, Session
 from diamond.runtime.extensions.statistics.build import make_sums
-from diamond.runtime.extensions.statistics.columns import COLUMNS, describe_columns
+from diamond.runtime.extensions.statistics.columns import describe_columns
 from diamond.runtime.extensions.statistics.explain import (
     describe_passes,
     describe_sums,

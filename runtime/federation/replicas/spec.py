@@ -36,6 +36,7 @@ from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.checkpoints import leaves, resize
 from diamond.runtime.core.data.dataset import Dataset, LogFn
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.tasks.tracing import trace_model_state
 from diamond.runtime.core.training.evaluation.site_metrics import choose_bins
@@ -83,7 +84,7 @@ def plan_replicas(
         force_virtual=is_traced,
         user_data=data,
         note=note,
-        rules=rules,
+        reading=ReadOptions(rules=rules),
     )
     spec = ReplicaSpec(session, devices)
     if has_noisy_metrics(scheme):

@@ -20,6 +20,7 @@ import numpy as np
 from diamond.dsl.vocabulary import Clicks, Scheme, Table
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.dsl.vocabulary.sums import learns_by_sums
+from diamond.runtime.base.storage.run_layout import COLUMNS
 from diamond.runtime.core.data import Batch, Dataset
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import Fingerprint
@@ -47,7 +48,6 @@ from diamond.runtime.core.data.sites.summaries import (
 )
 from diamond.runtime.core.tasks.built_in import count_categories
 from diamond.runtime.extensions.statistics.columns import (
-    COLUMNS,
     describe_columns,
     read_columns,
 )

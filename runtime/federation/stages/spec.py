@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -33,7 +33,8 @@ from diamond.runtime.base.storage.sites import BLOCKS_FIELD, FIRST_STEP
 from diamond.runtime.core.checkpoints import identity, leaves
 from diamond.runtime.core.data import Batch, Dataset
 from diamond.runtime.core.data.dataset import LogFn
-from diamond.runtime.core.data.old_formats import CURRENT
+from diamond.runtime.core.data.old_formats import CURRENT, Rules
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.training.schedule import crosses_multiple
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.devices import prepare_devices
@@ -92,7 +93,7 @@ def plan_stages(
     *,
     own: Dataset | None = None,
     is_traced: bool = False,
-    **options: Any,
+    rules: Rules = CURRENT,
 ) -> "PipelineSpec":
     """Plans a pipeline for the described data, and returns the spec.
 
@@ -104,7 +105,7 @@ def plan_stages(
         note: Receives messages for the user.
         own: This site's data, if it has any.
         is_traced: Whether this is the coordinator, for which virtual devices suffice.
-        options: Further arguments of `open_session`.
+        rules: How the release that began the run read its data.
     """
     scheme = hosted.scheme
     devices = prepare_devices(
@@ -114,14 +115,20 @@ def plan_stages(
     )
     first_step = description.get(FIRST_STEP, 0)
     if first_step and own is not None:
-        own = begin_epoch_at(first_step, own, options.get("rules", CURRENT).place)
+        own = begin_epoch_at(first_step, own, rules.place)
     data = batches.open_planned_data(scheme, description, own)
     hosted = hosted._replace(scheme=count_epochs_from(first_step, scheme, data))
     # One replica's files do not tell the length of an epoch, or all classes.
     has_files = has_private_files(scheme)
-    options["user_data"] = data if own is None or has_files else own
-    options |= {"force_virtual": is_traced, "note": note, "may_lack_shards": True}
-    open_session = partial(open_joined_session, hosted, root, **options)
+    open_session = partial(
+        open_joined_session,
+        hosted,
+        root,
+        user_data=data if own is None or has_files else own,
+        force_virtual=is_traced,
+        note=note,
+        reading=ReadOptions(rules=rules, may_lack_shards=True),
+    )
     session = open_session()
     if session.task.load_weights:
         loader = _WeightLoader(session, open_session)

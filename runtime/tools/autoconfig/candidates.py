@@ -61,6 +61,7 @@ from diamond.runtime.assembly.estimates.whole_run import (
 )
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.core.data.dataset import LogFn, no_log
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.tasks.lengths import convert_lengths
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.devices import count_usable_bytes
@@ -385,12 +386,11 @@ class Pricer:
         """Opens a session for planning: with `hosted`, that of its undivided model."""
         # The data's warnings and sizes are the same for every layout.
         note = no_log if self._data else self._note
-        options: dict[str, Any] = {
-            # In federated training, this machine may have the files of only some sites.
-            "user_data": open_present_sites(scheme, self._root, note),
-            "note": note,
-            "lacks_weights": warn_of_missing_weights(scheme, self._root, note),
-        }
+        # In federated training, this machine may have the files of only some sites.
+        data = open_present_sites(scheme, self._root, note)
+        lacks_weights = warn_of_missing_weights(scheme, self._root, note)
+        reading = ReadOptions(lacks_weights=lacks_weights)
+        options: dict[str, Any] = {"user_data": data, "note": note, "reading": reading}
         if hosted:
             session = open_joined_session(hosted, self._root, **options)
         else:

@@ -29,6 +29,7 @@ from diamond.runtime.base.storage.run_layout import (
     DISCLOSURES,
     RunDirectory,
     format_step_name,
+    has_table,
 )
 from diamond.runtime.base.storage.sites import label_sites, read_site_names
 from diamond.runtime.core.checkpoints.manifest import read_manifest
@@ -40,7 +41,7 @@ from diamond.runtime.extensions.privacy.promise import TITLE, format_promise
 from diamond.runtime.failures import Failure, SetupError
 from diamond.runtime.federation.messages.protocol import ROSTER
 from diamond.runtime.federation.state.record import CHANGE, read_record, read_site_file
-from diamond.runtime.inference.sums import has_table, read_findings
+from diamond.runtime.inference.sums import read_findings
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.tools.monitoring.curves import read_curve
 from diamond.runtime.tools.monitoring.plot import plot_curves

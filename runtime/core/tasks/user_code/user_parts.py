@@ -118,6 +118,8 @@ class UserParts:
         shapes: BatchShapes,
         read_batch: ReadBatch | None,
         template: Template = None,
+        *,
+        cuts_blocks: bool = False,
     ) -> Task:
         """Builds the task and checks any user-defined parts against a batch.
 
@@ -127,6 +129,7 @@ class UserParts:
             shapes: Shapes and dtypes of a batch.
             read_batch: Returns a real batch to test the loss on. None without data.
             template: The user's tree for a batch. By default, a flat dict.
+            cuts_blocks: As for the function `make_task`.
 
         Raises:
             ValueError: If the model, data, loss and optimizer are incompatible.
@@ -146,7 +149,9 @@ class UserParts:
             if isinstance(self.model, StoredModel)
             else self.model
         )
-        build = functools.partial(make_task, data=data, model=model, shapes=shapes)
+        build = functools.partial(
+            make_task, data=data, model=model, shapes=shapes, cuts_blocks=cuts_blocks
+        )
         if self.model is None and not {"x", "y"} <= shapes.keys():
             raise ValueError(
                 f"a built-in model needs the arrays `x` and `y`, but a batch has "

@@ -20,6 +20,7 @@ from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.weights.lazy import AbsentTensor, Deferred
 from diamond.runtime.base.weights.quantize import pack_lazily
 from diamond.runtime.base.weights.safetensors import write_tensors
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.extensions.external_models.imported import download
 from diamond.runtime.extensions.external_models.imported.download import (
     list_foreign,
@@ -278,7 +279,7 @@ def test_a_model_that_lacks_a_file_is_planned_but_not_trained(tmp_path, weights)
     [finding] = check_pretrained_files(scheme, tmp_path)
     assert finding.message == f"`base/download` lacks `{B}`"
     assert warn_of_missing_weights(scheme, tmp_path, print)
-    open_session(scheme, tmp_path, engine=None, lacks_weights=True)
+    open_session(scheme, tmp_path, engine=None, reading=ReadOptions(lacks_weights=True))
     with pytest.raises(DataError, match=f"lacks `{B}`"):
         open_session(scheme, tmp_path, engine=None)
     (tmp_path / "base/layout.json").unlink()
