@@ -197,6 +197,12 @@ def test_only_one_file_names_the_private_modules_of_jax():
     assert found == [ROOT / "compiler/backend/compat/private.py"]
 
 
+def test_only_one_function_adds_up_a_whole_run():
+    files = (ROOT / "runtime").rglob("*.py")
+    found = {path.name for path in files if "price_whole_run(" in path.read_text()}
+    assert found == {"whole_run.py", "run.py"}
+
+
 def test_a_warning_has_a_level_and_not_only_a_word():
     files = (ROOT / "runtime").rglob("*.py")
     spelled = {path.name for path in files if '"warning: ' in path.read_text()}

@@ -29,13 +29,14 @@ from diamond.compiler.program.estimation.estimates import (
     add_activation_memory,
     describe_device,
 )
-from diamond.compiler.program.peak_memory import Peaks, count_state_bytes
-from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
-from diamond.runtime.assembly.estimates.explanation import (
-    estimate_session_peaks,
-    find_held_out,
+from diamond.compiler.program.peak_memory import (
+    Peaks,
+    count_state_bytes,
+    estimate_peaks,
 )
+from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.runtime.assembly.estimates.stages import report_stages
+from diamond.runtime.assembly.estimates.step import find_held_out
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base import targets
 from diamond.runtime.core.data.options import ReadOptions
@@ -109,7 +110,7 @@ def compile_whole(scheme: diamond.Scheme, root: Path, **options: Any) -> Card:
     [due] = list_step_variants(plan)
     return Card(
         session.scheme.model.layers,
-        estimate_session_peaks(session, plan),
+        estimate_peaks(plan, task, shapes, find_held_out(session), device),
         targets.count_compiled_peaks(program, find_held_out(session)),
         [program.executables.compile_step(due).as_text()],
     )

@@ -1,4 +1,4 @@
-"""The time and the price of a whole run, on each engine and at each tariff."""
+"""The time and the price of all steps of a run, on each engine and at each tariff."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -37,7 +37,7 @@ def estimate_money(seconds: float, num_devices: int, price: Price) -> float:
     return seconds / 3600 * num_devices * price.amount
 
 
-def estimate_runs(
+def price_steps(
     scheme: Scheme, plan: Plan, machine: Machine, steps: float
 ) -> list[RunCost]:
     """Returns the cost of so many steps for each engine and tariff, the mesh first.

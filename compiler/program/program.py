@@ -44,16 +44,13 @@ from diamond.compiler.program.attention import describe_attention, list_attentio
 from diamond.compiler.program.batches import check_batch, put_batch
 from diamond.compiler.program.buffer_views import assemble_local_shards
 from diamond.compiler.program.certificate.certify import Certificate, certify
-from diamond.compiler.program.estimation.estimates import (
-    add_activation_memory,
-    add_flops,
-)
+from diamond.compiler.program.estimation.step_estimate import estimate_step
 from diamond.compiler.program.evaluation import evaluate_examples
 from diamond.compiler.program.executables import Executables
 from diamond.compiler.program.explanation.explain import explain
 from diamond.compiler.program.explanation.explain_runs import describe_times
 from diamond.compiler.program.footprints import HeldOut
-from diamond.compiler.program.peak_memory import describe_peaks, estimate_peaks
+from diamond.compiler.program.peak_memory import describe_peaks
 from diamond.compiler.program.restored_state import place_state, refuse_tracers
 from diamond.compiler.program.step_text import format_steps
 from diamond.compiler.step.batch_tree import flatten_batch
@@ -415,14 +412,13 @@ class Program:
         """Returns a report of the mesh, algorithms, communication, memory and FLOPs."""
         shapes = self.executables.batch_shapes
         is_on_cpu = self.executables.platform == "cpu"
-        plan = add_flops(self.plan, self.task, shapes)
         device = self.mesh.abstract_mesh.abstract_device
-        plan = add_activation_memory(
-            plan, self.task, shapes, is_on_cpu=is_on_cpu, device=device
+        held_out = HeldOut(self.plan.batch)
+        plan, peaks = estimate_step(
+            self.plan, self.task, shapes, held_out, is_on_cpu=is_on_cpu, device=device
         )
         choices = [] if is_on_cpu else list_attention(plan, self.task, shapes, device)
         text = explain(plan, find_transport(self.scheme) if is_on_cpu else "native")
-        peaks = estimate_peaks(plan, self.task, shapes, HeldOut(plan.batch), device)
         text += f"\n\n{describe_peaks(peaks, 'estimated')}"
         machine = look_up_slowest(self.scheme)
         times = describe_times(self.scheme, plan, self.task, shapes, machine, is_on_cpu)

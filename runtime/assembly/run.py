@@ -20,7 +20,7 @@ from diamond.dsl.vocabulary.queries.regime import may_log_norm
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
-from diamond.runtime.assembly.estimates.explanation import list_disclosures
+from diamond.runtime.assembly.disclosures import list_disclosures
 from diamond.runtime.assembly.methods import choose_default_checkpoint, open_batches
 from diamond.runtime.assembly.preflight import check_sites, preflight, try_evaluation
 from diamond.runtime.assembly.pretrained import pin_pretrained

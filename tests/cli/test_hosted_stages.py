@@ -24,8 +24,8 @@ from diamond.dsl.load import load_text
 from diamond.runtime.actors.messages import encode_message
 from diamond.runtime.actors.rounds.teams import Teams
 from diamond.runtime.actors.stages import step
+from diamond.runtime.assembly.estimates.engines import find_runnable_stages
 from diamond.runtime.assembly.estimates.stages import (
-    find_runnable_stages,
     report_stages,
 )
 from diamond.runtime.assembly.session import open_joined_session

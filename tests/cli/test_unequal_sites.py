@@ -10,10 +10,9 @@ from pytest import approx
 
 from diamond.compiler.actors.stages.timing import (
     count_message_bytes,
-    estimate_pipeline_time,
 )
 from diamond.compiler.cost.collectives import estimate_link_seconds
-from diamond.compiler.cost.money import estimate_runs
+from diamond.compiler.cost.money import price_steps
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.text import format_plan
@@ -87,7 +86,7 @@ def test_the_slowest_replica_sets_the_pace():
 
     def time(device):
         scheme = load_replicas(f"device = {device}")
-        return estimate_runs(scheme, plan, find_machine(scheme), 1)[0].seconds
+        return price_steps(scheme, plan, find_machine(scheme), 1)[0].seconds
 
     # The A100 multiplies fp32 more slowly than the L4, which has the slower memory.
     assert time("[h100, l4, a100]") == max(time("l4"), time("a100")) > time("h100")
@@ -121,8 +120,7 @@ def trace(text):
 def report(hardware, text=STAGES):
     scheme, _ = load_text(text % hardware)
     hosted, machine = find_hosted_pipeline(scheme), find_machine(scheme)
-    time = estimate_pipeline_time(hosted, trace(text).stages, machine)
-    return trace(text)._replace(hosted=hosted, time=time, machine=machine)
+    return replace(trace(text), hosted=hosted, machine=machine)
 
 
 def test_microbatches_of_one_row_are_not_advised_to_be_split():
@@ -136,12 +134,12 @@ def test_microbatches_of_one_row_are_not_advised_to_be_split():
 
 def test_only_the_stage_that_fits_barely_is_warned_of():
     close = report(f"device = [l4, {gpu('2 GiB', 100)}]")
-    roomy, full, risk, advice, cut = close.answer().verdicts
+    roomy, full, risk, advice, cut = close.iter_verdicts()
     assert "barely" not in roomy and full.endswith(", but only barely")
     assert "cuDNN" in risk and "more `microbatches`" in advice
     assert "unless `blocks` is set" in cut
     assert [row["fits"] for row in close.list_rows()] == [True, True]
-    assert len(report("device = l4").answer().verdicts) == 2
+    assert len([*report("device = l4").iter_verdicts()]) == 2
 
 
 def test_each_stage_has_its_own_link_speed_and_verdict():

@@ -5,11 +5,11 @@ import json
 import math
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from pytest import approx
 
-from diamond.compiler.actors.stages.timing import estimate_pipeline_time
 from diamond.compiler.cost.money import RunCost
 from diamond.compiler.cost.step_time import StepTime
 from diamond.compiler.plan.transports import FRAME_RATIO
@@ -17,7 +17,6 @@ from diamond.compiler.step.offload.sections import Sections
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.runtime.assembly.estimates import explanation
 from diamond.runtime.assembly.estimates.calibration import find_machine
 from diamond.runtime.assembly.estimates.stages import report_stages
 from diamond.runtime.assembly.estimates.whole_run import DataSizes, price_whole_run
@@ -25,6 +24,7 @@ from diamond.runtime.assembly.session import open_session
 from diamond.runtime.federation.site.dry_run import _plan_alone
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.saved_arrays import SavedArrays
+from diamond.runtime.tools.explanation import explanation
 
 REPLICAS = """
 model mlp { width = 8; layers = 1 }; data digits { batch = 6 }; mesh { site = 3 }
@@ -41,7 +41,7 @@ THIN = "link site = [1 kB/s, 1 GB/s, 1 GB/s], down = 1 GB/s"
 
 
 @pytest.mark.parametrize(
-    ("rule", "hub", "num_means", "seconds_per_byte"),
+    ("rule", "link", "num_means", "seconds_per_byte"),
     [
         ("local(every = 5)", "", 0, 0),
         ("local(every = 7)", "", 1, 1 + 1 / 8),  # The run ends within a round.
@@ -49,9 +49,9 @@ THIN = "link site = [1 kB/s, 1 GB/s, 1 GB/s], down = 1 GB/s"
     ],
 )
 def test_replicas_that_differ_send_their_models_to_be_evaluated(
-    rule, hub, num_means, seconds_per_byte
+    rule, link, num_means, seconds_per_byte
 ):
-    session = open_session(load_text(REPLICAS % (rule, hub))[0], Path(), engine=None)
+    session = open_session(load_text(REPLICAS % (rule, link))[0], Path(), engine=None)
     run = RunCost("actors", False, StepTime(5, 0, {}, {}, {}), 1, 100, 200)
     whole = price_whole_run(session.scheme, session.plan, run, DataSizes(9, 0, True))
     model = FRAME_RATIO * 4 * 610
@@ -75,8 +75,7 @@ def trace(text=STAGES):
 def answer(links, **data):
     scheme, _ = load_text(STAGES % links)
     hosted = find_hosted_pipeline(replace(scheme, data=replace(scheme.data, **data)))
-    time = estimate_pipeline_time(hosted, trace().stages, trace().machine)
-    return trace()._replace(hosted=hosted, time=time, data=DataSizes(100)).answer()
+    return replace(trace(), hosted=hosted, data=DataSizes(100)).estimate
 
 
 def test_the_slowest_link_times_the_evaluations_and_the_end_of_stages():
@@ -89,9 +88,9 @@ def test_the_slowest_link_times_the_evaluations_and_the_end_of_stages():
     assert parts["evaluations"] == approx(crossing / 1e3, rel=1e-3)
     assert parts["end"] == approx(sizes[0] / 1e3, rel=1e-3)
     assert parts["copies"] == approx(0.02 * parts["steps"], rel=0.05)
-    hub = answer("link site = 1 GB/s; link coordinator = 1 GB/s, down = 1 kB/s")
-    assert hub.pace == "the download of the coordinator"
-    assert hub.runs[0].parts["end"] == approx(sum(sizes) / 1e3, rel=1e-3)
+    shared = answer("link site = 1 GB/s; link coordinator = 1 GB/s, down = 1 kB/s")
+    assert shared.pace == "the download of the coordinator"
+    assert shared.runs[0].parts["end"] == approx(sum(sizes) / 1e3, rel=1e-3)
     assert answer("link site = 1 GB/s, 1 s").pace == "latency"
     assert answer("").pace.startswith("the device of stage")
 
@@ -100,17 +99,19 @@ def test_the_end_of_a_tuning_includes_the_adapters_for_every_site():
     text = STAGES.replace("steps = 100", "steps = 100; adapt = lora(rank = 2)")
     links = "link site = 1 GB/s; link coordinator = 1 kB/s, down = 1 GB/s"
     hosted = find_hosted_pipeline(load_text(text % links)[0])
-    report = trace(text)._replace(hosted=hosted, data=DataSizes(100))
+    report = replace(trace(text), hosted=hosted, data=DataSizes(100))
     tensors = [x for stage in report.stages for x in stage.plan.tensors]
     size = FRAME_RATIO * sum(x.nbytes for x in tensors if "adapter" in x.path)
-    assert report.answer().runs[0].parts["end"] == approx(3 * size / 1e3, rel=1e-3)
+    assert report.estimate.runs[0].parts["end"] == approx(3 * size / 1e3, rel=1e-3)
 
 
 def answer_at_pace(seconds, hardware="", checkpoint=None):
     scheme, _ = load_text(STAGES % hardware)
     scheme = replace(scheme, train=replace(scheme.train, checkpoint=checkpoint))
     time = trace().time._replace(step=StepTime(seconds, seconds, {}, {}, {}))
-    return trace()._replace(hosted=find_hosted_pipeline(scheme), time=time).answer()
+    timing = "diamond.runtime.assembly.estimates.run.estimate_pipeline_time"
+    with mock.patch(timing, return_value=time):
+        return replace(trace(), hosted=find_hosted_pipeline(scheme)).estimate
 
 
 @pytest.mark.parametrize(
@@ -161,9 +162,9 @@ TEAMS = STAGES.replace("batch = 15", "batch = 30").replace(
 def test_each_site_with_data_uploads_its_share_of_a_batch(setting, uploads, downloads):
     text = TEAMS.replace("every = 9)", f"every = 9); {setting}")
     scheme, _ = load_text(text % "link site = 1 B/s")
-    report = trace()._replace(hosted=find_hosted_pipeline(scheme))
-    empty, full = (report._replace(data=DataSizes(0, size)) for size in (0, 600))
-    before, after = (x.answer().runs[0].links for x in (empty, full))
+    report = replace(trace(), hosted=find_hosted_pipeline(scheme))
+    empty, full = (replace(report, data=DataSizes(0, size)) for size in (0, 600))
+    before, after = (x.estimate.runs[0].links for x in (empty, full))
     for way, expected in ("upload", uploads), ("download", downloads):
         names = [f"the {way} of site {site}" for site in range(6)]
         assert [after[x] - before[x] for x in names] == approx(expected)
@@ -174,7 +175,7 @@ def test_each_site_with_data_uploads_its_share_of_a_batch(setting, uploads, down
 @pytest.mark.parametrize("text", [STAGES, TEAMS], ids=["alone", "teams"])
 def test_the_price_has_the_examples_and_the_copies_of_a_served_run(text):
     report = trace(text)
-    [whole] = report.answer().runs
+    [whole] = report.estimate.runs
     study = _plan_alone(report.hosted, 0, print, None)
     assert whole.num_evaluated == study.description["evaluated"]
     assert whole.num_evaluated < report.data.num_held_out
@@ -187,8 +188,7 @@ def test_stages_on_thin_links_come_first_and_without_the_mesh(
 ):
     (file := tmp_path / "a.diamond").write_text(STAGES % THIN)
     monkeypatch.delattr(explanation, "estimate_session")
-    target = "diamond.runtime.assembly.estimates.stages.report_stages"
-    monkeypatch.setattr(target, lambda *_, **__: trace())
+    monkeypatch.setattr(explanation, "report_stages", lambda *_, **__: trace())
     first, second, *_ = call("explain", file)[1].split("\n\n")
     assert first.startswith(
         "with a host for each stage (`serve --hosts 3`)\n  site 0 f"

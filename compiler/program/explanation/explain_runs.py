@@ -5,7 +5,7 @@ from dataclasses import asdict
 from typing import Any
 
 from diamond.compiler.cost.machine import Machine
-from diamond.compiler.cost.money import RunCost, estimate_runs
+from diamond.compiler.cost.money import RunCost, price_steps
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimation.estimates import add_work, describe_device
 from diamond.compiler.program.explanation.explain_offload import describe_waits
@@ -43,7 +43,7 @@ def describe_times(
 
 def describe_runs(scheme: Scheme, plan: Plan, machine: Machine) -> str:
     """Returns a section with a column for each engine. The plan needs its `work`."""
-    runs = estimate_runs(scheme, plan, machine, plan.steps)
+    runs = price_steps(scheme, plan, machine, plan.steps)
     steps = {run.engine: run.step for run in runs}
     rows = [["", *(_TITLES[engine] for engine in steps)]]
 
@@ -109,7 +109,7 @@ def _list_assumptions(plan: Plan, machine: Machine) -> list[str]:
 def serialize_runs(scheme: Scheme, plan: Plan, machine: Machine) -> dict[str, Any]:
     """Returns the same as data for JSON, in which a run without end has no time."""
     runs = []
-    for run in estimate_runs(scheme, plan, machine, plan.steps):
+    for run in price_steps(scheme, plan, machine, plan.steps):
         price = scheme.spot if run.is_spot else scheme.price
         data = run._asdict() | {"step": run.step._asdict()}
         if math.isinf(run.seconds):

@@ -1,59 +1,73 @@
-"""Writes the first section of `diamondc explain`, for the engine that suits a scheme.
+"""Estimates a run: how long it takes, what it costs, and what sets its pace.
 
-It says whether the run fits, how long all of it takes, and what sets its pace. The
-other sections have the details.
+Every command that predicts a run calls `estimate_run`. That is arithmetic on traces
+which the caller has made, so the planner can ask it of hundreds of candidates.
 """
 
 import math
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from diamond.compiler.actors.stages.estimates import StageEstimate
+from diamond.compiler.actors.stages.timing import PipelineTime, estimate_pipeline_time
+from diamond.compiler.cost.machine import Engine, Machine
+from diamond.compiler.cost.money import price_steps, select_runs
+from diamond.compiler.plan import Plan
 from diamond.compiler.program.explanation.explain_runs import tabulate_tariff
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_table
-from diamond.dsl.vocabulary import Axis, Scheme
+from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.site_hardware import find_link, find_slowest_rates
-from diamond.runtime.assembly.estimates.whole_run import WholeRun
-
-NO_DEVICE = (
-    "to learn whether the run fits and how long it takes, name a device, as with "
-    "`--set hardware.device=a100`"
+from diamond.runtime.assembly.estimates.whole_run import (
+    DataSizes,
+    WholeRun,
+    price_stage_runs,
+    price_whole_run,
 )
+
 # These parts of a run need more words than their keys in JSON have.
 _LABELS = {
     "copies": "copying them to the coordinator",
     "end": "collecting the final model",
 }
+_INTERRUPTION = "an interruption is assumed to stop all sites, and to destroy no disk"
 
 
-def are_apart(scheme: Scheme, axes: Sequence[Axis], limit: float) -> bool:
-    """Returns whether the members of the outermost `axes` are separate machines.
-
-    They are if `device` lists each of them, or if the link of the last of these axes
-    has less than `limit` bit/s.
-    """
-    num_listed = len(scheme.device) if isinstance(scheme.device, tuple) else 0
-    rates = find_slowest_rates(find_link(scheme, axes[-1].name))
-    return num_listed >= math.prod(x.size for x in axes) or rates.bandwidth < limit
-
-
-class Answer(NamedTuple):
-    """What a user wants to know before all else.
+class RunEstimate(NamedTuple):
+    """The result of `estimate_run`. Its report is about the first of its runs.
 
     Attributes:
         scheme: The scheme, with all lengths in steps.
-        title: Names the way to run it.
-        verdicts: The lines that say whether it fits.
-        runs: The whole run at each tariff.
-        busy: For each device and link, the seconds of a step for which it is busy.
-        caveats: The lines that say what the price of this way to run leaves out.
+        runs: The whole run, on each engine and at each tariff.
+        hosted: The pipeline, if its stages have hosts of their own.
+        pipeline_time: The time of a step of that pipeline.
     """
 
     scheme: Scheme
-    title: str
-    verdicts: Sequence[str]
     runs: Sequence[WholeRun]
-    busy: dict[str, float]
-    caveats: Sequence[str] = ()
+    hosted: HostedPipeline | None = None
+    pipeline_time: PipelineTime | None = None
+
+    @property
+    def busy(self) -> dict[str, float]:
+        """For each device and link, the seconds of a step for which it is busy."""
+        step, links = self.runs[0].run.step, self.runs[0].links
+        if self.hosted and self.pipeline_time:
+            busy = dict(links)
+            for stage, idle in enumerate(self.pipeline_time.idle_shares):
+                busy[f"the device of stage {stage}"] = (1 - idle) * step.seconds
+            # A microbatch crosses two links at each cut, and so does its gradient.
+            axis = self.hosted.axis
+            latency = find_slowest_rates(find_link(self.scheme, axis.name)).latency
+            return busy | {"latency": 4 * (axis.size - 1) * latency}
+        busy = {"computing": step.compute, "coding": sum(step.coding.values())}
+        busy["copying to and from the host"] = step.transfers
+        busy |= {f"the link of `{name}`": x for name, x in step.wire.items()}
+        if links:
+            # The cost model has one figure for that axis, which these parts replace.
+            trip = busy.pop(f"the link of `{self.scheme.mesh[0].name}`", 0.0)
+            busy |= links | {"latency": trip - max(links.values())}
+        return busy
 
     @property
     def pace(self) -> str:
@@ -69,8 +83,8 @@ class Answer(NamedTuple):
         internal = "run", "step", "links", "copies"
         return {k: x for k, x in data.items() if k not in internal}
 
-    def describe(self) -> str:
-        """Returns the section."""
+    def describe(self, verdicts: Sequence[str] = ()) -> str:
+        """Returns the first section of `explain`, with lines on whether it fits."""
         whole = self.runs[0]
         rows = []
         for each in self.runs:
@@ -80,7 +94,13 @@ class Answer(NamedTuple):
             for part, seconds in whole.parts.items()
             if seconds
         ]
-        lines = self.title, *self.verdicts, *format_table(rows)
+        title = "as one program (`run` or `launch`)"
+        if self.hosted:
+            command = f"serve --hosts {self.hosted.num_hosts}"
+            title = f"with a host for each stage (`{command}`)"
+        elif whole.links:
+            title = "with a replica at each site (`serve`)"
+        lines = title, *verdicts, *format_table(rows)
         return "\n  ".join([*lines, *self._iter_notes(whole)])
 
     def _iter_notes(self, whole: WholeRun) -> Iterator[str]:
@@ -105,5 +125,42 @@ class Answer(NamedTuple):
         if seconds := whole.start_seconds:
             base = f"up to {format_bytes(whole.start_bytes)} of weights"
             yield f"beforehand, a site downloads {base}, in {format_seconds(seconds)}"
-        yield from self.caveats
+        if self.hosted and self.scheme.interruptions:
+            yield _INTERRUPTION
         yield "these are estimates, without loading and compiling"
+
+
+def estimate_run(
+    scheme: Scheme,
+    plan: Plan,
+    machine: Machine,
+    data: DataSizes,
+    *,
+    stages: Sequence[StageEstimate] = (),
+    engine: Engine | None = None,
+    is_direct: bool = False,
+) -> RunEstimate:
+    """Returns the time and the price of a run, without its compilation.
+
+    Args:
+        scheme: The scheme, with all lengths in steps.
+        plan: Its plan with its work, or that of its first stage. It says how many
+            steps there are.
+        machine: The speeds of a device.
+        data: The result of `measure_data`.
+        stages: The estimate of each stage, if they have hosts of their own.
+        engine: The only engine to price, or None for each that suits the machine.
+        is_direct: Whether the messages between those stages bypass the coordinator.
+    """
+    hosted, time = find_hosted_pipeline(scheme) if stages else None, None
+    if hosted:
+        hosted = hosted._replace(is_direct=is_direct)
+        time = estimate_pipeline_time(hosted, stages, machine)
+        runs = price_stage_runs(hosted, stages, time.step, plan.steps)
+    else:
+        runs = price_steps(scheme, plan, machine, plan.steps)
+    wholes = [
+        price_whole_run(scheme, plan, run, data, stages, is_direct)
+        for run in select_runs(runs, plan, machine, engine)
+    ]
+    return RunEstimate(scheme, wholes, hosted, time)

@@ -1,4 +1,4 @@
-"""Writes what `diamondc explain` says of a pipeline whose stages have their own hosts.
+"""Estimates each stage of a pipeline whose stages have hosts of their own.
 
 On the mesh engine, all stages run one program. The same scheme needs other memory,
 bytes and time under `serve` or `launch --engine actors`, because a stage then holds
@@ -6,8 +6,10 @@ only its own part, and does not wait for a common tick.
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 
@@ -16,10 +18,9 @@ from diamond.compiler.actors.stages.estimates import StageEstimate, StageEstimat
 from diamond.compiler.actors.stages.timing import (
     PipelineTime,
     count_upload_bytes,
-    estimate_pipeline_time,
 )
 from diamond.compiler.backend.collector import pause_collector
-from diamond.compiler.cost.machine import BUS_BANDWIDTH, Machine
+from diamond.compiler.cost.machine import Machine
 from diamond.compiler.cost.memory import fits_barely
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.estimation.estimates import describe_device
@@ -29,38 +30,32 @@ from diamond.dsl.diagnostics.wording import (
     format_table,
     join_words,
 )
-from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
+from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.site_hardware import (
-    find_link,
-    find_slowest_rates,
     list_stage_devices,
 )
-from diamond.runtime.assembly.estimates.explanation import describe_data
-from diamond.runtime.assembly.estimates.run import Answer, are_apart
+from diamond.runtime.assembly.estimates.run import RunEstimate, estimate_run
 from diamond.runtime.assembly.estimates.whole_run import (
     DataSizes,
     measure_data,
-    price_stage_runs,
-    price_whole_run,
 )
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.base import targets
+from diamond.runtime.core.data.explain import describe_data
 from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.failures import describe_savings, wrap_value_errors
 
 DIRECT_ROUTES = "with direct routes, as under `launch` or `join --listen`"
-_INTERRUPTION = "an interruption is assumed to stop all sites, and to destroy no disk"
 
 
-class StageReport(NamedTuple):
+@dataclass(frozen=True)
+class StageReport:
     """The costs of a pipeline whose stages have hosts of their own.
 
     Attributes:
         hosted: The pipeline, with all lengths in steps.
         stages: The estimate of each stage.
-        time: The time of a relayed step, or None if the scheme names no `device`.
         is_compiled: Whether the memory is that of XLA's compiler, and no estimate.
         data: The sizes of the examples.
         machine: The speeds and the memory of a device, if the scheme names one.
@@ -69,11 +64,20 @@ class StageReport(NamedTuple):
 
     hosted: HostedPipeline
     stages: Sequence[StageEstimate]
-    time: PipelineTime | None
-    is_compiled: bool = False
-    data: DataSizes = DataSizes()
-    machine: Machine | None = None
-    summary: str = ""
+    is_compiled: bool
+    data: DataSizes
+    machine: Machine | None
+    summary: str
+
+    @cached_property
+    def estimate(self) -> RunEstimate | None:
+        """The whole run with relayed messages, if the scheme names a `device`."""
+        return self._estimate(is_direct=False)
+
+    @property
+    def time(self) -> PipelineTime | None:
+        """The time of a step of that run."""
+        return self.estimate.pipeline_time if self.estimate else None
 
     def list_sites(self) -> list[dict[str, Any]]:
         """Returns each site's device and its verdict, if the scheme has a `device`."""
@@ -117,31 +121,11 @@ class StageReport(NamedTuple):
             "batch_bytes": self.data.batch_bytes,
             "step_seconds": self.time and self.time.step.seconds,
             "fast_link_seconds": self.time and self.time.step.compute,
-            "direct_step_seconds": self.machine and self._time_direct(self.machine),
+            "direct_step_seconds": self._time_direct(),
         }
 
-    def answer(self) -> Answer | None:
-        """Returns the first section of the report, if the scheme names a `device`."""
-        if self.time is None:
-            return None
-        hosted, step, plan = self.hosted, self.time.step, self.stages[0].plan
-        runs = [
-            price_whole_run(hosted.scheme, plan, run, self.data, self.stages)
-            for run in price_stage_runs(hosted, self.stages, step, plan.steps)
-        ]
-        busy = dict(runs[0].links)
-        for stage, idle in enumerate(self.time.idle_shares):
-            busy[f"the device of stage {stage}"] = (1 - idle) * step.seconds
-        # A microbatch crosses two links at each cut, and so does its gradient.
-        latency = find_slowest_rates(find_link(hosted.scheme, hosted.axis.name)).latency
-        busy["latency"] = 4 * (hosted.axis.size - 1) * latency
-        title = f"with a host for each stage (`serve --hosts {hosted.num_hosts}`)"
-        verdicts = [*self._describe_sites()]
-        caveats = [_INTERRUPTION] if hosted.scheme.interruptions else []
-        return Answer(hosted.scheme, title, verdicts, runs, busy, caveats)
-
     def describe(self, has_verdicts: bool = True) -> str:
-        """Returns the section on the stages. It needs no verdicts after `answer`."""
+        """Returns the section on the stages, with or without `iter_verdicts`."""
         method = "compiled" if self.is_compiled else "estimated"
         header = "blocks", "parameters", f"memory ({method})", "upload a step"
         rows = [[self.hosted.axis.name, *header, "idle" if self.time else ""]]
@@ -154,7 +138,7 @@ class StageReport(NamedTuple):
         lines = [
             f"the stages under `serve` or `{command}`",
             *format_table(rows),
-            *(self._describe_sites() if has_verdicts else ()),
+            *(self.iter_verdicts() if has_verdicts else ()),
             "under `serve`, the first also uploads the batch, about "
             f"{format_bytes(self.data.batch_bytes / len(self.hosted.readers))} a step",
             *self._describe_time(),
@@ -172,7 +156,8 @@ class StageReport(NamedTuple):
             f"{advise_on_memory(self.hosted.scheme, self.stages[0].plan)}"
         )
 
-    def _describe_sites(self) -> Iterator[str]:
+    def iter_verdicts(self) -> Iterator[str]:
+        """Yields the lines that say whether each site's stage fits on its device."""
         if self.machine is None:
             return
         platform, needs_advice = self.machine.platform, False
@@ -197,13 +182,26 @@ class StageReport(NamedTuple):
         own = sum(item.bytes for item in stage.plan.memory if item.is_on_host)
         return own * self.hosted.num_host_devices
 
-    def _time_direct(self, machine: Machine) -> float:
+    def _estimate(self, *, is_direct: bool) -> RunEstimate | None:
+        if self.machine is None:
+            return None
+        scheme, plan = self.hosted.scheme, self.stages[0].plan
+        return estimate_run(
+            scheme,
+            plan,
+            self.machine,
+            self.data,
+            stages=self.stages,
+            is_direct=is_direct,
+        )
+
+    def _time_direct(self) -> float | None:
         """Returns the seconds of a step whose stages send straight to each other."""
-        direct = self.hosted._replace(is_direct=True)
-        return estimate_pipeline_time(direct, self.stages, machine).step.seconds
+        direct = self._estimate(is_direct=True)
+        return direct.runs[0].run.step.seconds if direct else None
 
     def _describe_time(self) -> list[str]:
-        if self.time is None or self.machine is None:
+        if self.time is None or (direct_seconds := self._time_direct()) is None:
             return []
         step = self.time.step
         ratio = f"{step.seconds / step.compute:.2f} times that on fast links"
@@ -214,7 +212,7 @@ class StageReport(NamedTuple):
         for name, seconds in step.exposed.items():
             rows.append([f"  waiting for {name}", format_seconds(max(seconds, 0)), ""])
         notes = ["these figures assume that the coordinator relays every message"]
-        direct = format_seconds(self._time_direct(self.machine))
+        direct = format_seconds(direct_seconds)
         if direct != format_seconds(step.seconds):
             notes.append(f"{DIRECT_ROUTES}, a step takes {direct}")
         return [*format_table(rows), *notes]
@@ -227,28 +225,6 @@ def advise_on_memory(scheme: Scheme, plan: Plan) -> str:
     return describe_savings(
         scheme.train.remat, may_quantize, is_stage=True, may_split=may_split
     )
-
-
-def find_runnable_stages(
-    scheme: Scheme, runner: str = "stages"
-) -> HostedPipeline | None:
-    """Like `find_hosted_pipeline`, but None if `runner` refuses a setting."""
-    hosted = find_hosted_pipeline(scheme)
-    if hosted is None or list_objections(scheme, runner):
-        return None
-    return hosted
-
-
-def has_stage_hosts(hosted: HostedPipeline, engine: str | None) -> bool:
-    """Returns whether `plan` and `explain` give each stage a host, under `--engine`.
-
-    In one program, all stages wait for each message and for the slowest device, which
-    suits only equal devices on a bus. Inside an axis of replicas, the actor engine also
-    keeps such a pipeline on one host.
-    """
-    if engine == "actors" and len(hosted.axes) == 1:
-        return True
-    return engine != "mesh" and are_apart(hosted.scheme, hosted.axes, BUS_BANDWIDTH)
 
 
 @pause_collector()
@@ -283,7 +259,6 @@ def report_stages(
         parts = cut_model(hosted, task, shapes)
         estimator = StageEstimator(task, shapes, describe_device(name), devices=devices)
         stages = estimator.estimate(hosted, parts)
-    time = estimate_pipeline_time(hosted, stages, machine) if machine else None
     data = measure_data(session)
-    summary = describe_data(session)
-    return StageReport(hosted, stages, time, bool(devices), data, machine, summary)
+    summary = describe_data(session.data, session.scheme.train.steps)
+    return StageReport(hosted, stages, bool(devices), data, machine, summary)

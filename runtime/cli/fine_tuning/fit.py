@@ -191,6 +191,6 @@ def _estimate(pricer: Pricer, best: Candidate) -> Estimate:
     def price(*, is_direct: bool) -> WholeRun:
         # The scheme counts epochs, and so takes no further steps for its codec.
         candidate = best._replace(is_direct=is_direct, penalty=None)
-        return pricer.price_whole(candidate, pricer.price_steps(candidate)[0])
+        return pricer.estimate(candidate).runs[0]
 
     return Estimate(best, price(is_direct=False), price(is_direct=True).run.seconds)

@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.queries.roles import list_shared_columns
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.corpus.dataset import TextDataset
-from diamond.runtime.core.data.dataset import format_value
+from diamond.runtime.core.data.dataset import Dataset, format_value
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 
 MAX_LISTED_CLASSES = 4  # A row of `describe_sites` lists this many classes.
@@ -158,3 +158,10 @@ def describe_reading(preprocessing: Mapping[str, Any]) -> str:
     return (
         "\n  ".join(["how the table is read", *dict.fromkeys(lines)]) if lines else ""
     )
+
+
+def describe_data(data: Dataset, steps: int) -> str:
+    """Returns the sections on how the examples are read, which no engine changes."""
+    reading = describe_reading(data.fingerprint.preprocessing)
+    sections = reading, describe_chats(data), describe_corpus(data, steps)
+    return "\n\n".join(filter(None, sections))

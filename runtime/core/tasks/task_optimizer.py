@@ -182,12 +182,12 @@ def _expose_eval_params(task: Task, scheme: Scheme, is_cut: bool) -> Task:
     if not find_eval_sources(name_optimizer_arrays(state)):
         return task
     may_differ = any(axis.is_loose for axis in make_mesh_axes(scheme))
+    is_offloaded = scheme.train.offload != "none"
     obstacles = {
         "`average`": scheme.train.average is not None,
         # These keep the optimizer's state in another layout or memory.
         "`parameter_server`": bool(list_optimizing_servers(scheme)),
-        "`offload` or stages on their own hosts": is_cut
-        or scheme.train.offload != "none",
+        "`offload` or stages on their own hosts": is_cut or is_offloaded,
         "`rows`": any(iter_strategies(scheme, Rows)),
         # An evaluation would send what only a site's own data has shaped.
         "local steps on private data": may_differ

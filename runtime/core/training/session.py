@@ -38,12 +38,14 @@ from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.base.entries import Regime
 from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.roles import count_sites
 from diamond.runtime import devices
 from diamond.runtime.base import targets
 from diamond.runtime.base.processes import ALONE, Peers, placement
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.core.data.place import Place
+from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.reference import ReferenceEngine
 from diamond.runtime.core.tasks.task_optimizer import make_rate_reader
 from diamond.runtime.core.tasks.user_code.digests import (
@@ -157,6 +159,12 @@ class Session:
     def regime(self) -> Regime:
         """The traits of the way the model learns, such as having gradients."""
         return find_regime(self.scheme.model)
+
+    @property
+    def has_sites(self) -> bool:
+        """Whether the data is divided among exactly the sites of the scheme."""
+        data, count = self.data, count_sites(self.scheme)
+        return isinstance(data, SiteDataset) and len(data.counts) == count
 
     @property
     def row_shapes(self) -> Shapes:

@@ -9,14 +9,13 @@ import textwrap
 from collections.abc import Collection
 
 from diamond.compiler.actors.stages.estimates import StageEstimator
-from diamond.compiler.actors.stages.timing import estimate_pipeline_time
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_seconds
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model, name_base
 from diamond.runtime.assembly.estimates.calibration import find_machine
-from diamond.runtime.assembly.estimates.stages import StageReport
+from diamond.runtime.assembly.estimates.run import estimate_run
 from diamond.runtime.assembly.estimates.whole_run import WholeRun, measure_data
 from diamond.runtime.federation.disclosure.stages import (
     ANSWERS,
@@ -48,7 +47,7 @@ def summarize_stage(
         optional: Those lines of `OPTIONAL` that the full statement has.
     """
     scheme = spec.job.hosted.scheme
-    whole_run = _estimate_run(spec)
+    whole_run = _price_run(spec)
     size = f"{spec.session.plan.num_parameters:,} parameters"
     rows = {
         "model": f"{name_base(scheme) or 'a new one'}, with {size}",
@@ -86,7 +85,7 @@ def summarize_stage(
     return "\n".join(lines)
 
 
-def _estimate_run(spec: PipelineSpec) -> WholeRun | None:
+def _price_run(spec: PipelineSpec) -> WholeRun | None:
     """Prices the run as `explain` does, if the scheme names its devices."""
     hosted = spec.job.hosted
     session = spec.session
@@ -98,15 +97,8 @@ def _estimate_run(spec: PipelineSpec) -> WholeRun | None:
         session.task, session.step_shapes, device, counts_memory=False
     )
     stages = estimator.estimate(hosted, spec.job.parts)
-    report = StageReport(
-        hosted=hosted,
-        stages=stages,
-        time=estimate_pipeline_time(hosted, stages, machine),
-        data=measure_data(session),
-        machine=machine,
-    )
-    answer = report.answer()
-    return answer.runs[0] if answer else None
+    plan, data = stages[0].plan, measure_data(session)
+    return estimate_run(hosted.scheme, plan, machine, data, stages=stages).runs[0]
 
 
 def _describe_stage(spec: PipelineSpec, site: int) -> str:

@@ -19,17 +19,12 @@ from diamond.compiler.actors.memory import (
     trains_in_rounds,
 )
 from diamond.compiler.actors.stages.estimates import StageEstimate
-from diamond.compiler.actors.stages.timing import (
-    estimate_pipeline_time,
-)
 from diamond.compiler.cost.goodput import can_run_as_actors
 from diamond.compiler.cost.machine import Engine, Machine
 from diamond.compiler.cost.memory import count_peak_bytes, subtract_margin
 from diamond.compiler.cost.money import (
     RunCost,
-    estimate_runs,
     list_leading_engines,
-    select_runs,
 )
 from diamond.compiler.passes import replan
 from diamond.compiler.passes.begin_plan import describe_axis_link, make_mesh_axes
@@ -52,12 +47,10 @@ from diamond.dsl.vocabulary.queries.site_hardware import (
 )
 from diamond.dsl.vocabulary.queries.traits import list_periods
 from diamond.runtime.assembly.data import open_present_sites
+from diamond.runtime.assembly.estimates.run import RunEstimate, estimate_run
 from diamond.runtime.assembly.estimates.whole_run import (
     DataSizes,
-    WholeRun,
     measure_data,
-    price_stage_runs,
-    price_whole_run,
 )
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.core.data.dataset import LogFn, no_log
@@ -233,21 +226,23 @@ class Pricer:
     def reprice(self, candidate: Candidate, penalty: Penalty | None) -> Candidate:
         """Returns a candidate with another penalty. An unknown one counts as 1."""
         candidate = candidate._replace(penalty=penalty)
-        runs = self.price_steps(candidate)
         # The end is left out of the ranking. The mesh engine saves to a shared disk,
         # whose link is unknown, so only the actor engine would pay for its upload.
-        runs = [self.price_whole(candidate, x).to_the_loss for x in runs]
+        runs = [whole.to_the_loss for whole in self.estimate(candidate).runs]
         return self._drop_unfit_runs(candidate._replace(runs=runs))
 
-    def price_steps(self, candidate: Candidate) -> Sequence[RunCost]:
-        """Returns the cost of a candidate's steps alone, on each engine and tariff."""
-        plan = _lengthen(candidate.plan, candidate.penalty)
-        if hosted := candidate.hosted:
-            step = estimate_pipeline_time(hosted, candidate.stages, self.machine).step
-            runs = price_stage_runs(hosted, candidate.stages, step, plan.steps)
-        else:
-            runs = estimate_runs(candidate.scheme, plan, self.machine, plan.steps)
-        return select_runs(runs, plan, self.machine, self._engine)
+    def estimate(self, candidate: Candidate) -> RunEstimate:
+        """Returns a candidate's whole run, with the steps that its penalty adds."""
+        assert self._data is not None  # A session was opened for the candidate.
+        return estimate_run(
+            candidate.scheme,
+            _lengthen(candidate.plan, candidate.penalty),
+            self.machine,
+            self._data,
+            stages=candidate.stages,
+            engine=self._engine,
+            is_direct=candidate.is_direct,
+        )
 
     def _drop_unfit_runs(self, candidate: Candidate) -> Candidate:
         """Keeps the runs that fit, or all if none does, and sets `memory` to theirs."""
@@ -258,19 +253,6 @@ class Pricer:
         runs = [run for run in runs if needs[run.engine] <= usable] or runs
         memory = max(needs[engine] for engine in list_leading_engines(runs))
         return candidate._replace(runs=runs, memory=memory)
-
-    def price_whole(self, candidate: Candidate, steps: RunCost) -> WholeRun:
-        """Adds to the cost of a candidate's steps what comes between and after them."""
-        assert self._data is not None  # A session was opened for the candidate.
-        plan = _lengthen(candidate.plan, candidate.penalty)
-        return price_whole_run(
-            scheme=candidate.scheme,
-            plan=plan,
-            run=steps,
-            data=self._data,
-            stages=candidate.stages,
-            is_direct=candidate.is_direct,
-        )
 
     def refine(self, candidate: Candidate) -> Candidate | Rejection:
         """Returns a candidate with a more exact estimate, which may take a trace."""

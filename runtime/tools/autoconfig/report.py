@@ -203,7 +203,9 @@ def _describe_ties(search: Search, ties: Sequence[Row]) -> list[str]:
 
 def _describe_end(search: Search, row: Row) -> list[str]:
     """Says how long the final model travels, if that adds much to a row's time."""
-    end = search.pricer.price_whole(row.candidate, row.run).parts.get("end", 0.0)
+    wholes = search.pricer.estimate(row.candidate).runs
+    whole = next(each for each in wholes if each.run.engine == row.run.engine)
+    end = whole.parts.get("end", 0.0)
     if row.run.seconds + end <= MARGIN * row.run.seconds:
         return []
     return [f"  collecting the model of the first takes {format_seconds(end)} more"]

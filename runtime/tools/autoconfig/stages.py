@@ -26,7 +26,7 @@ from diamond.compiler.plan import Plan, Work
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.vocabulary import NoCompression, Rotated, Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
-from diamond.runtime.assembly.estimates.stages import (
+from diamond.runtime.assembly.estimates.engines import (
     find_runnable_stages,
     has_stage_hosts,
 )

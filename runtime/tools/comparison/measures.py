@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Literal, NamedTuple
 
 from diamond.compiler.cost.machine import Engine, Machine
-from diamond.compiler.cost.money import estimate_money, estimate_runs, select_runs
+from diamond.compiler.cost.money import estimate_money, price_steps, select_runs
 from diamond.compiler.cost.step_time import estimate_step_time
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.diagnostic import SchemeError
@@ -118,7 +118,7 @@ def choose_engine(
     Raises:
         InvalidSchemeError: If `engine` cannot run the scheme.
     """
-    runs = estimate_runs(scheme, plan, machine, plan.steps)
+    runs = price_steps(scheme, plan, machine, plan.steps)
     runs = select_runs(runs, plan, machine, engine)
     if not runs:
         raise refuse_engine(scheme, engine)

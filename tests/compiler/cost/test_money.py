@@ -8,7 +8,7 @@ import pytest
 from pytest import approx
 
 from diamond.compiler.cost.goodput import estimate_goodput
-from diamond.compiler.cost.money import estimate_runs
+from diamond.compiler.cost.money import price_steps
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.program.explanation.explain_runs import (
     describe_runs,
@@ -29,7 +29,7 @@ FULL, SPOT = Price(36.0, "EUR"), Price(18.0, "EUR")
 
 
 def list_runs(**settings):
-    return estimate_runs(replace(SCHEME, **settings), plan_of(), GPU, steps=100)
+    return price_steps(replace(SCHEME, **settings), plan_of(), GPU, steps=100)
 
 
 def test_goodput_of_both_engines():
@@ -50,7 +50,7 @@ def test_actors_are_left_out_where_their_server_refuses_the_codec():
 )
 def test_an_actor_has_at_most_the_chips_of_one_host(machine, size, count):
     plan = replace(plan_of(), axes=(HOST, MeshAxis("chip", size)))
-    assert len(estimate_runs(SCHEME, plan, machine, steps=1)) == count
+    assert len(price_steps(SCHEME, plan, machine, steps=1)) == count
 
 
 def test_money_is_devices_times_hours_times_price():

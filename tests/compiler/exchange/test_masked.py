@@ -28,9 +28,9 @@ from diamond.dsl.vocabulary import (
     Synchronous,
     Train,
 )
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.reference.engine import ReferenceEngine
+from diamond.runtime.tools.explanation.sections import explain_session
 from tests.compiler.exchange.mixers import SHAPES, alike, mixed, mixer_for, sent
 from tests.compiler.exchange.rounds import drawn
 from tests.compiler.programs import checked, program_of

@@ -28,12 +28,12 @@ from diamond.compiler.program.attention import describe_slow_attention, list_att
 from diamond.compiler.program.estimation import estimates
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.core.tasks.task import make_task
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from diamond.runtime.core.training import stack
 from diamond.runtime.devices import keep_precision
+from diamond.runtime.tools.explanation.sections import explain_session
 from tests.helpers.kernels import pretend_h100, stand_in_for_cudnn
 
 SEPARATOR = 7

@@ -13,12 +13,12 @@ from diamond.runtime.actors.check import check_scheme
 from diamond.runtime.actors.job import Job
 from diamond.runtime.actors.replay import replay_reference
 from diamond.runtime.actors.server.model import ServerModel
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.tools.explanation.sections import explain_session
 from tests.helpers.islands import STEPS, fp64, simulate, write_scheme  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("fp64")

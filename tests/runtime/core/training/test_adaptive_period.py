@@ -22,7 +22,6 @@ from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.program import Program
 from diamond.dsl.load import load_text
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.console.progress import NoProgress
@@ -32,6 +31,7 @@ from diamond.runtime.core.training.metrics import read_records
 from diamond.runtime.extensions.policy.daily_limit import enforce_policies
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation.spec.check import check_site_scheme
+from diamond.runtime.tools.explanation.sections import explain_session
 from tests.helpers.launching import launch, scheme_in
 from tests.helpers.plans import parse_plan
 

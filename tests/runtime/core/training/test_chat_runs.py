@@ -14,7 +14,6 @@ from flax import nnx
 
 import diamond
 from diamond.runtime import devices
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
@@ -22,6 +21,7 @@ from diamond.runtime.extensions.external_models.pretrained.pretrained_files impo
 )
 from diamond.runtime.federation.site import join
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.tools.explanation.sections import explain_session
 from tests.helpers.chats import make_turns, write_chats, write_tokenizer
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.model_folders import WORDS, make_tokenizer, write_folder

@@ -10,13 +10,13 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Components, Policy
 from diamond.runtime.assembly import loading
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.data.old_formats import FORMAT_2
 from diamond.runtime.core.data.sites.flow import read_flow
 from diamond.runtime.federation.coordinator import serve
 from diamond.runtime.federation.site import join
 from diamond.runtime.inference import prediction_files
+from diamond.runtime.tools.explanation.sections import explain_session
 from tests.helpers.cohorts import Tables, make_factor
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import train

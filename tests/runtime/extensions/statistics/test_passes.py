@@ -11,7 +11,6 @@ import pytest
 
 import diamond
 from diamond.dsl.load import load_text
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.data import sampling
 from diamond.runtime.core.training.metrics import read_records
@@ -27,6 +26,7 @@ from diamond.runtime.failures import (
     SetupError,
 )
 from diamond.runtime.inference.trained_run import read_run
+from diamond.runtime.tools.explanation.sections import explain_session
 from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.launching import launch, scheme_in

@@ -15,13 +15,13 @@ import diamond
 from diamond.dsl.vocabulary import Features, Mlp, Parallel, Scheme, Table, Train
 from diamond.dsl.vocabulary.scheme import Axis
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.processes.peers import CoordinatedPeers, gather_results
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.data import DataError
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.tools.explanation.sections import explain_session
 from tests.runtime.base.processes.stores import Texts, in_threads
 
 ROWS = 60

@@ -14,7 +14,6 @@ import pyarrow.parquet as pq
 import pytest
 
 from diamond.dsl.vocabulary import CrossEntropy, Mlp, Scheme, Table
-from diamond.runtime.assembly.estimates.explanation import explain_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.base.storage.run_layout import RunDirectory
@@ -22,6 +21,7 @@ from diamond.runtime.core.data import DataError
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
+from diamond.runtime.tools.explanation.sections import explain_session
 
 XY = [[1, 0], [2, 1], [3, 0]]
 

@@ -1,0 +1,68 @@
+"""Estimates a session's step and its memory, where one program holds a replica."""
+
+from diamond.compiler.actors.memory import estimate_replica, trains_in_rounds
+from diamond.compiler.cost.machine import Machine
+from diamond.compiler.plan import Plan
+from diamond.compiler.program.estimation.estimates import (
+    add_work_on,
+    describe_device,
+)
+from diamond.compiler.program.estimation.step_estimate import (
+    StepEstimate,
+    estimate_step,
+)
+from diamond.compiler.program.footprints import HeldOut
+from diamond.compiler.program.peak_memory import Peaks
+from diamond.dsl.vocabulary.queries.roles import (
+    has_private_files,
+)
+from diamond.runtime.base import targets
+from diamond.runtime.core.data.python.user_datasets import count_held_out
+from diamond.runtime.core.training.session import Session
+from diamond.runtime.failures import wrap_value_errors
+
+
+def estimate_session(session: Session, machine: Machine | None) -> StepEstimate:
+    """Returns the estimate of a step, with its work if there is a `machine`."""
+    task, shapes, name = session.task, session.step_shapes, session.scheme.accelerator
+    with wrap_value_errors():
+        plan, peaks = estimate_step(
+            session.plan,
+            task,
+            shapes,
+            find_held_out(session),
+            is_on_cpu=name is None,
+            device=describe_device(name),
+        )
+    if machine:
+        plan = add_work_on(machine, plan, task, shapes)
+    return StepEstimate(plan, peaks)
+
+
+def adapt_peaks(session: Session, peaks: Peaks, engine: str) -> Peaks:
+    """Turns the mesh engine's peaks into those of a whole replica on `engine`."""
+    has_rounds = engine == "actors" and trains_in_rounds(session.scheme)
+    if not has_rounds or session.regime.is_on_host:
+        return peaks
+    replica = estimate_replica(session.plan, session.task, peaks["step"])
+    peaks = peaks | {"exchanging": replica.peak}
+    if "evaluating" in peaks:
+        peaks["evaluating"] = peaks.pop("evaluating") + replica.ahead
+    return peaks
+
+
+def judge_estimates(
+    session: Session, machine: Machine, plan: Plan, peaks: Peaks
+) -> str:
+    """Says whether a run fits, by the results of `estimate_session`."""
+    # The trace does not show how XLA's partitioner will divide the activations.
+    size, is_whole = max(peaks.values()), not plan.partitioned_axes
+    return targets.describe_fits(session.scheme, machine, size, "estimated", is_whole)
+
+
+def find_held_out(session: Session) -> HeldOut:
+    """Returns what the devices evaluate, which is nothing if the host does so."""
+    if session.regime.is_on_host:
+        return HeldOut(0)
+    is_by_site = session.has_sites and has_private_files(session.scheme)
+    return HeldOut(count_held_out(session.data), is_by_site)
