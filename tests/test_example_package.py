@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.helpers.hubs import find_closed_port
 from tests.helpers.launching import environment, wait_for_step
+from tests.helpers.site_servers import find_closed_port
 
 PACKAGE = Path(__file__).parents[1] / "examples/methods"
 SCHEMES = sorted(path.name for path in PACKAGE.glob("*.diamond"))

@@ -75,7 +75,7 @@ class Commands(contextlib.ExitStack):
 class ServedRun(NamedTuple):
     """The coordinator's host and run directory, and the processes of all hosts."""
 
-    hub: network.Host
+    coordinator: network.Host
     directory: Path
     commands: Commands
 
@@ -93,8 +93,8 @@ def start_run(
     """
     folder = scheme.parent
     with network.opened(len(links)) as simulated, Commands(folder) as commands:
-        *sites, hub = simulated.hosts
-        run_dir = folder / str(hub.rank)
+        *sites, coordinator = simulated.hosts
+        run_dir = folder / str(coordinator.rank)
 
         def start(host: network.Host, *words: str) -> None:
             if rates := links[host.rank]:
@@ -103,9 +103,11 @@ def start_run(
                 commands.enter_context(network.delayed(host, delay_seconds))
             commands.start(*words, "--out", str(host.rank), host=host)
 
-        start(hub, "serve", scheme.name, f"--listen={hub.address}:{PORT}")
+        start(
+            coordinator, "serve", scheme.name, f"--listen={coordinator.address}:{PORT}"
+        )
         commands.wait_until((run_dir / "sites/sites.json").exists)
         for site in sites:
             start(site, "join", commands.invite(run_dir, site.rank), "--yes")
         commands.wait_until((run_dir / "events.jsonl").exists)
-        yield ServedRun(hub=hub, directory=run_dir, commands=commands)
+        yield ServedRun(coordinator=coordinator, directory=run_dir, commands=commands)

@@ -85,9 +85,11 @@ def serve(setting: Setting, folder: Path) -> tuple[float, network.Traffic]:
         begun = run.commands.wait_until(
             lambda: any(iter_events(run.directory, ["begun"]))
         )
-        before = run.hub.traffic()
+        before = run.coordinator.traffic()
         model = run.directory / f"checkpoints/step-{setting.steps:08}/MANIFEST.json"
-        return run.commands.wait_until(model.exists) - begun, run.hub.traffic() - before
+        return run.commands.wait_until(
+            model.exists
+        ) - begun, run.coordinator.traffic() - before
 
 
 def main() -> None:

@@ -45,7 +45,7 @@ def train(folder: Path, has_copies: bool) -> None:
     """Trains with the run directories `0`, `1` and the coordinator's `2`."""
     (folder / "s.diamond").write_text(SCHEME)
     with contextlib.ExitStack() as stack:
-        *sites, hub = stack.enter_context(network.opened(3)).hosts
+        *sites, coordinator_host = stack.enter_context(network.opened(3)).hosts
         log = stack.enter_context((folder / "log").open("ab"))
 
         def start(host: network.Host, *words: str) -> subprocess.Popen[bytes]:
@@ -57,8 +57,8 @@ def train(folder: Path, has_copies: bool) -> None:
             return job
 
         program = DIAMONDC if has_copies else (sys.executable, "-c", WITHOUT_COPIES)
-        listen = f"--listen={hub.address}:{PORT}"
-        coordinator = start(hub, *program, "serve", "s.diamond", listen)
+        listen = f"--listen={coordinator_host.address}:{PORT}"
+        coordinator = start(coordinator_host, *program, "serve", "s.diamond", listen)
         for site in sites:
             site.shape(RATE, str(BURST_BYTES))
             invite = (*DIAMONDC, "invite", "2", "--site", str(site.rank))

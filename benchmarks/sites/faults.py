@@ -30,7 +30,7 @@ from benchmarks.common import network
 from benchmarks.sites.federation.study import DIAMONDC, PORT
 from diamond.runtime.base.storage.event_log import Event, iter_events
 
-NUM_SITES = HUB = 4  # The coordinator is the last host.
+NUM_SITES = COORDINATOR = 4  # The coordinator is the last host.
 ROUND_STEPS, PACE_ROUNDS = 10, 8
 RATE, BURST, DELAY_SECONDS = "2mbit", "4kb", 0.02
 FREEZE_SECONDS, REACTION_SECONDS, MAX_STALL_SECONDS = 60, 10, 600
@@ -66,10 +66,16 @@ class Group:
         self._begin()
 
     def _begin(self, *options: str) -> None:
-        (self._find_disk(HUB) / "s.diamond").write_text(self._scheme)
-        address = f"{self._hosts[HUB].address}:{PORT}"
+        (self._find_disk(COORDINATOR) / "s.diamond").write_text(self._scheme)
+        address = f"{self._hosts[COORDINATOR].address}:{PORT}"
         self._start(
-            HUB, "serve", "s.diamond", "--hosts=4", "--listen", address, *options
+            COORDINATOR,
+            "serve",
+            "s.diamond",
+            "--hosts=4",
+            "--listen",
+            address,
+            *options,
         )
         for site in range(NUM_SITES):
             self._invite(site)
@@ -97,7 +103,10 @@ class Group:
     def _invite(self, site: int) -> None:
         words = *DIAMONDC, "invite", "run", "--site", str(site)
         self._invitations[site] = subprocess.check_output(
-            words, cwd=self._find_disk(HUB), stderr=subprocess.DEVNULL, text=True
+            words,
+            cwd=self._find_disk(COORDINATOR),
+            stderr=subprocess.DEVNULL,
+            text=True,
         ).strip()
 
     def _join(self, site: int) -> None:
@@ -109,7 +118,9 @@ class Group:
 
     def reset(self, site: int) -> None:
         """Resets the connections of a site's host."""
-        words = self._hosts[site].inside("ss", "-tHK", "dst", self._hosts[HUB].address)
+        words = self._hosts[site].inside(
+            "ss", "-tHK", "dst", self._hosts[COORDINATOR].address
+        )
         if not subprocess.check_output(words):
             sys.exit("`ss -K` has reset no connection: this kernel may not support it")
 
@@ -135,9 +146,9 @@ class Group:
 
     def wipe_coordinator(self, site: int) -> None:
         """Replaces the coordinator by a machine that has only the scheme."""
-        self._end(HUB)
+        self._end(COORDINATOR)
         self._wiped_events = self.read_events()
-        shutil.rmtree(self._find_disk(HUB))
+        shutil.rmtree(self._find_disk(COORDINATOR))
         time.sleep(REACTION_SECONDS)
         for rank in range(NUM_SITES):
             self._end(rank)
@@ -146,7 +157,10 @@ class Group:
     def read_events(self) -> list[Event]:
         """Returns the events of all coordinators so far."""
         with contextlib.suppress(FileNotFoundError):
-            return [*self._wiped_events, *iter_events(self._find_disk(HUB) / "run")]
+            return [
+                *self._wiped_events,
+                *iter_events(self._find_disk(COORDINATOR) / "run"),
+            ]
         return self._wiped_events
 
     def list_steps(self) -> dict[int, list[int]]:
@@ -173,7 +187,9 @@ class Group:
 
     def finish(self) -> float:
         """Waits until the coordinator has the model, and returns its held-out loss."""
-        if not self.wait_until(lambda: self._jobs[HUB].poll() == 0, MAX_STALL_SECONDS):
+        if not self.wait_until(
+            lambda: self._jobs[COORDINATOR].poll() == 0, MAX_STALL_SECONDS
+        ):
             sys.exit(f"the run did not end; the logs are in {self._folder}")
         *_, last = (x for x in self.read_events() if x["event"] == "measured")
         return float(last["metrics"]["loss"])

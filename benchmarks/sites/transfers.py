@@ -77,11 +77,11 @@ def measure(folder: Path, has_stages: bool, kills: bool) -> None:
     """Runs the study in `folder`, and prints a line for each direction."""
     (folder / "s.diamond").write_text(f"{STAGES if has_stages else REPLICAS}\n{COMMON}")
     with contextlib.ExitStack() as stack:
-        hub = Command(
-            stack, folder / "hub", "serve", "s.diamond", "--listen=127.0.0.1:0"
+        coordinator = Command(
+            stack, folder / "coordinator", "serve", "s.diamond", "--listen=127.0.0.1:0"
         )
-        hub.wait_until(lambda: hub.find(r"listening on \S+:(\d+)"))
-        authority = Authority.open(hub.out)
+        coordinator.wait_until(lambda: coordinator.find(r"listening on \S+:(\d+)"))
+        authority = Authority.open(coordinator.out)
         link = stack.enter_context(BreakingLink(authority.port, BREAK_BYTES))
         sites = [
             Command(stack, folder / f"site{site}", "join", invitation, "--yes")
@@ -94,9 +94,9 @@ def measure(folder: Path, has_stages: bool, kills: bool) -> None:
 
         def find_senders() -> list[int]:
             counts.append(dict(link.carried))
-            return hub.find(r"fetching.* from site (\d)")
+            return coordinator.find(r"fetching.* from site (\d)")
 
-        hub.wait_until(find_senders)
+        coordinator.wait_until(find_senders)
         before, num_breaks = counts[-2], link.num_breaks
         movers = {"up": sites}
         if not has_stages:
@@ -106,15 +106,17 @@ def measure(folder: Path, has_stages: bool, kills: bool) -> None:
             shutil.rmtree(other.out / "checkpoints")
             other.start()
         for way in movers if kills else ():
-            for share, victims in ((1 / 3, movers[way]), (2 / 3, [hub])):
+            for share, victims in ((1 / 3, movers[way]), (2 / 3, [coordinator])):
                 mark = before[way] + share * MODEL_BYTES
-                hub.wait_until(lambda way=way, mark=mark: link.carried[way] > mark)
+                coordinator.wait_until(
+                    lambda way=way, mark=mark: link.carried[way] > mark
+                )
                 for victim in victims:
                     victim.kill()
                     victim.start()
-        for command in (*sites, hub):
+        for command in (*sites, coordinator):
             command.wait_until(lambda command=command: command.process.poll() == 0)
-    model = read_run(hub.out).tensors
+    model = read_run(coordinator.out).tensors
     for site in [] if has_stages else sites:
         np.testing.assert_equal(dict(read_run(site.out).tensors), dict(model))
     size = sum(tensor.nbytes for tensor in model.values())

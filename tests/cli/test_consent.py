@@ -41,7 +41,7 @@ from diamond.runtime.inference.sample import sample_text
 from diamond.runtime.inference.trained_run import read_run
 from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers import stages
-from tests.helpers.hubs import serving
+from tests.helpers.site_servers import serving
 from tests.helpers.studies import (
     PATIENCE,
     TABLE,

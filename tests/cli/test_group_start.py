@@ -24,7 +24,7 @@ from diamond.runtime.federation.network.invitation import (
     format_invitation,
     read_invitation,
 )
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 from diamond.runtime.federation.network.site import enroll
 from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers.launching import environment, is_there
@@ -42,7 +42,7 @@ def authority(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     RUN.mkdir(parents=True)
     authority = Authority.create(RUN, name="crew", num_sites=3, address="127.0.0.1:0")
-    with Hub(authority, "127.0.0.1:0", check=print, timeout=30, note=print):
+    with SiteServer(authority, "127.0.0.1:0", check=print, timeout=30, note=print):
         yield authority
 
 

@@ -47,9 +47,9 @@ class Group:
     def __init__(self, folder, num_sites, **settings):
         scheme = load_text(write_scheme(folder, layers=3, **settings))[0]
         self.folder = folder
-        self.hub = MagicMock(get_absence=lambda _: 0.0, measure_rate=lambda _: 8e6)
+        self.server = MagicMock(get_absence=lambda _: 0.0, measure_rate=lambda _: 8e6)
         self.gateway = make_gateway(
-            scheme, folder, num_sites, make_hub=lambda **_: self.hub
+            scheme, folder, num_sites, make_server=lambda **_: self.server
         )
         for site in range(num_sites):
             connection = self.gateway.connections[site] = SiteConnection(
@@ -61,7 +61,7 @@ class Group:
     def hear(self, site, message):
         self.gateway.check(site, site, message.header, message.layouts)
         raw = RawMessage(message.header, message.arrays)
-        self.hub.receive.return_value = site, site, raw
+        self.server.receive.return_value = site, site, raw
         return self.gateway.receive(0)
 
     def report(self, *sites, **figures):
@@ -73,7 +73,7 @@ class Group:
     def show(self, call, *options, least=3):
         Roster(
             connections=self.gateway.connections,
-            hub=self.hub,
+            server=self.server,
             group=self.gateway.group,
             authority=None,
             run_dir=self.folder,
@@ -113,7 +113,7 @@ def test_a_replica_with_an_absent_site_is_out(group, call):
     group.report(0, 2, 3, 4)
     group.report(1, waiting_seconds=1.0, device="a\n\x1b[2J", down=None)
     group.report(5, waiting_seconds=5.0)
-    group.hub.get_absence = lambda connection: float(connection == 1)
+    group.server.get_absence = lambda connection: float(connection == 1)
     group.gateway.send(group.gateway.connections[0], rounds.Rollback())
     text = " ".join(group.show(call).split())
     assert "1 1 of replica 0 away a ?[2J 90% 10% 8 Mbit/s not measured" in text
@@ -131,7 +131,7 @@ def test_a_new_machine_does_not_inherit_the_figures_of_the_lost_one(group, call)
     del group.gateway.connections[3]
     assert "away old card" in " ".join(group.show(call).split())
     connection = group.gateway.connections[6] = SiteConnection(number=6, site=3)
-    group.gateway.group.note_received(connection, Hello(read_version()), group.hub)
+    group.gateway.group.note_received(connection, Hello(read_version()), group.server)
     assert "preparing - - - not measured" in " ".join(group.show(call).split())
 
 

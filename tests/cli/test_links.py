@@ -15,7 +15,7 @@ from diamond.runtime.federation.network import stream, uplink
 from diamond.runtime.federation.network.site import Connection
 from diamond.runtime.federation.network.sockets import PacketCounts, Socket
 from diamond.runtime.federation.site import join
-from tests.helpers.hubs import TIMEOUT, allow, serving
+from tests.helpers.site_servers import TIMEOUT, allow, serving
 from tests.helpers.transports import wait_until
 
 
@@ -28,28 +28,28 @@ def test_lost_packets_are_shown_at_both_ends_until_bbr_is_loaded(
     monkeypatch.setattr(Socket, "ask_for_bbr", lambda _: False)
     monkeypatch.setattr(uplink, "WATCH_SECONDS", 0.01)
     monkeypatch.setattr(stream, "BEATS_PER_TIMEOUT", 1000)
-    hub_dir = tmp_path / "run"
+    server_dir = tmp_path / "run"
     site_dir = tmp_path / "site2"
     notes = []
     with contextlib.ExitStack() as stack:
-        for folder in (hub_dir, site_dir):
+        for folder in (server_dir, site_dir):
             stack.enter_context(open_run(folder, "tiny", steps=7))
         run = stack.enter_context(serving(tmp_path))
-        run.hub._uplink.adopt = allow  # Only the site's packets are lost.
+        run.server._uplink.adopt = allow  # Only the site's packets are lost.
         own = uplink.Uplink()
         stack.enter_context(Connection(run.enroll(2), TIMEOUT, allow, uplink=own))
         stack.enter_context(own.watching(site_dir, notes.append))
-        stack.enter_context(run.hub.watching_loss(hub_dir))
-        wait_until(lambda: notes and read_packet_loss(hub_dir))
+        stack.enter_context(run.server.watching_loss(server_dir))
+        wait_until(lambda: notes and read_packet_loss(server_dir))
         assert "1.0% of the packets that this machine" in call("status", site_dir)[1]
-        assert "`sudo modprobe tcp_bbr` at site 2" in call("status", hub_dir)[1]
-        [status] = json.loads(call("status", hub_dir, "--format=json")[1])
+        assert "`sudo modprobe tcp_bbr` at site 2" in call("status", server_dir)[1]
+        [status] = json.loads(call("status", server_dir, "--format=json")[1])
         assert status["packet_loss"] == [
             {"share": pytest.approx(0.01), "has_bbr": False, "site": 2}
         ]
 
         monkeypatch.setattr(Socket, "ask_for_bbr", lambda _: True)
-        wait_until(lambda: not any(map(read_packet_loss, (hub_dir, site_dir))))
+        wait_until(lambda: not any(map(read_packet_loss, (server_dir, site_dir))))
     [note] = notes
     assert "modprobe" in note
 

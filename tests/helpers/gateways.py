@@ -16,7 +16,7 @@ def make_gateway(scheme, run_dir, num_sites, **given):
         "min_sites": num_sites,
         "authority": mock.Mock(),
         "saved_work": mock.Mock(),
-        "make_hub": mock.Mock(),
+        "make_server": mock.Mock(),
         "note": print,
     }
     return SiteGateway(

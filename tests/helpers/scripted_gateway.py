@@ -41,7 +41,7 @@ class ScriptedGateway:
         self.notes = []
         self.note = self.notes.append
         self.answer = lambda connection, message: []
-        self.hub = mock.Mock(
+        self.server = mock.Mock(
             list_sites=lambda: set(range(num_sites)),
             is_stalled=lambda _, since, patience: self.time > since + patience,
         )

@@ -23,7 +23,7 @@ from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.state import site_store
 from diamond.runtime.inference.trained_run import read_run
-from tests.helpers.hubs import TIMEOUT, find_closed_port
+from tests.helpers.site_servers import TIMEOUT, find_closed_port
 
 PATIENCE = 10 * TIMEOUT  # Only a failing test waits for it.
 MLP = "mlp { width = 8; layers = 1 }"

@@ -50,8 +50,13 @@ from diamond.runtime.core.tasks.user_code.digests import add_probes
 from diamond.runtime.deprecated import update_stored_term
 from diamond.runtime.federation.coordinator import roster
 from diamond.runtime.federation.disclosure import statement
-from diamond.runtime.federation.network import certificates, site, stream, uplink
-from diamond.runtime.federation.network import server as hub
+from diamond.runtime.federation.network import (
+    certificates,
+    server,
+    site,
+    stream,
+    uplink,
+)
 from diamond.runtime.federation.network.transfers import Transfers
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.site import meter
@@ -251,7 +256,7 @@ def _stretch_polls(patches):
     patches.replace_everywhere(event_loop, "POLL_SECONDS", 1.0)
     patches.setattr(roster, "POLL_SECONDS", 100.0)
     patches.setattr(uplink, "WATCH_SECONDS", 100.0)
-    patches.setattr(hub, "REVOCATION_SECONDS", 15.0)
+    patches.setattr(server, "REVOCATION_SECONDS", 15.0)
     patches.setattr(site, "RETRY_SECONDS", 2.0)
     patches.setattr(routes, "WATCH_SECONDS", 10.0)
     patches.setattr(stream, "TICK_SECONDS", 2.5)

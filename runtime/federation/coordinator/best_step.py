@@ -99,7 +99,7 @@ class BestStepWatch:
         if not lacking or checkpoint.step in run.list_saved_steps():
             return False
         # A site that is away may come back with its disk, unless it has been revoked.
-        holders = self._gateway.hub.list_sites() - lacking
+        holders = self._gateway.server.list_sites() - lacking
         return not self._spec.grid.covers_stages(holders)
 
     def check(self) -> None:

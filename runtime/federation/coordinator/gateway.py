@@ -49,7 +49,7 @@ from diamond.runtime.federation.messages.expectations import (
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.network.server import CLOSED, Hub
+from diamond.runtime.federation.network.server import CLOSED, SiteServer
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.replicas.masks import totals
 from diamond.runtime.federation.spec.check import find_served_pipeline
@@ -87,12 +87,12 @@ class SiteGateway:
         min_sites: The fewest sites with which the run goes on.
         authority: Has the sites' invitations.
         saved_work: Decides whether saved steps may be given up.
-        make_hub: Binds the port, given the arguments `check` and `spool` of a `Hub`.
+        make_server: Binds the port, given a `SiteServer`'s `check` and `spool`.
         note: Receives messages for the user.
         questions_class: Gathers the descriptions of the sites' data.
 
     Attributes:
-        hub: The port, which accepts sites within `listening`.
+        server: Owns the port, and accepts sites within `listening`.
         spool: Keeps the sites' large messages while they arrive.
         connections: The open connections, by number.
         metrics: Tells the sites how training is going.
@@ -116,7 +116,7 @@ class SiteGateway:
         min_sites: int,
         authority: Authority,
         saved_work: SavedWork,
-        make_hub: Callable[..., Hub],
+        make_server: Callable[..., SiteServer],
         note: Callable[[str], None],
         questions_class: type[Questions] = Questions,
     ) -> None:
@@ -150,10 +150,10 @@ class SiteGateway:
             connections=self.connections,
             drop=self.drop,
         )
-        self.hub = make_hub(check=self.check, spool=self.spool)
+        self.server = make_server(check=self.check, spool=self.spool)
         self._roster = Roster(
             connections=self.connections,
-            hub=self.hub,
+            server=self.server,
             group=self.group,
             authority=authority,
             run_dir=run_dir,
@@ -163,18 +163,22 @@ class SiteGateway:
     @contextlib.contextmanager
     def listening(self) -> Iterator[None]:
         """Accepts sites during the `with` block, and keeps `status` informed."""
-        with self._roster.publishing(), self.hub, self.hub.watching_loss(self.run_dir):
+        with (
+            self._roster.publishing(),
+            self.server,
+            self.server.watching_loss(self.run_dir),
+        ):
             try:
                 yield
             finally:
-                self.hub.abandon_transfers()
+                self.server.abandon_transfers()
 
     def check(
         self, number: int, site: int, header: dict[str, Any], layouts: Layouts
     ) -> None:
         """Raises `ValueError` unless a header is that of a message which its site owes.
 
-        The hub calls this on the connection's thread, before it reads the arrays.
+        The server calls this on the connection's thread, before it reads the arrays.
         """
         with self._lock:
             # The main thread has already handled the loss of this connection.
@@ -191,7 +195,7 @@ class SiteGateway:
     def receive(
         self, timeout: float
     ) -> tuple[SiteConnection, Message | LossReason] | None:
-        """Handles the hub's next event, and returns it if it concerns a later stage.
+        """Handles the server's next event, and returns it if it is for a later stage.
 
         The later stages are training and the handover of the model. They get a site's
         SiteReady and all its messages after that, and the loss of a site that was
@@ -204,7 +208,7 @@ class SiteGateway:
             return None  # The caller must plan the run before it takes a SiteReady.
         if self.text_relay:
             self.text_relay.tick()
-        event = self.hub.receive(timeout)
+        event = self.server.receive(timeout)
         if event is None:
             return None
         number, site, content = event
@@ -218,7 +222,7 @@ class SiteGateway:
             if connection.is_dismissed and content == CLOSED:
                 self.record.served = sorted({*self.record.served, site})
                 self.save_record()
-            # A site that reports a failure may hang up before the hub drops it. The
+            # A site that reports a failure may hang up before the server drops it. The
             # reported failure is then a better reason than the closed connection.
             reason = connection.dropped_for or content
             if self.text_relay:
@@ -235,7 +239,7 @@ class SiteGateway:
             message = to_typed(content, self._kinds)
             check_numbers(message)
             if self.group:
-                self.group.note_received(connection, message, self.hub)
+                self.group.note_received(connection, message, self.server)
             if self.text_relay:
                 self.text_relay.receive(connection, message)
             return None if self._handle(connection, message) else (connection, message)
@@ -275,7 +279,7 @@ class SiteGateway:
             new = connection.last_instruction = dict.fromkeys(old) | message.header
             delta = {key: x for key, x in new.items() if (key, x) not in old.items()}
             message = protocol.InstructionDelta(delta)
-        self.hub.send(connection.number, message)
+        self.server.send(connection.number, message)
 
     def dismiss(self, connection: SiteConnection) -> None:
         """Lets a site go or stay. It counts as served once it has left in order."""
@@ -286,7 +290,7 @@ class SiteGateway:
     def drop(self, connection: SiteConnection, reason: str) -> None:
         """Ends a connection. The user sees `reason` after the words "site N"."""
         connection.dropped_for = clean_text(reason)
-        self.hub.drop(connection.number, reason)
+        self.server.drop(connection.number, reason)
 
     def drop_if_hung(
         self, connection: SiteConnection, asked_at: float, patience: float
@@ -301,7 +305,7 @@ class SiteGateway:
             asked_at: The monotonic time since which it owes an answer, or infinity.
             patience: The limit in seconds.
         """
-        is_stalled = self.hub.is_stalled(connection.number, asked_at, patience)
+        is_stalled = self.server.is_stalled(connection.number, asked_at, patience)
         if is_stalled and not connection.dropped_for:
             self.drop(connection, protocol.describe_silence(patience))
 
@@ -376,7 +380,7 @@ class SiteGateway:
 
     def list_ready(self) -> list[SiteConnection]:
         """Returns the connections whose sites are ready to train."""
-        # The dict is copied, because the hub's threads may add to it meanwhile.
+        # The dict is copied, because the server's threads may add to it meanwhile.
         connections = list(self.connections.values())
         return [g for g in connections if g.saved is not None and not g.dropped_for]
 
@@ -412,7 +416,7 @@ class SiteGateway:
                 )
                 self.send(connection, piece)
             case protocol.Question():
-                self._questions.take(connection, message, self.hub.port)
+                self._questions.take(connection, message, self.server.port)
             case protocol.Keys(offer):
                 connection.offer = offer
                 connection.owed.allow(totals.EXPECT_KEYS)

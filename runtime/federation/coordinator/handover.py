@@ -121,7 +121,7 @@ class Handover:
         gateway = self.gateway
         self._supplies_model = read is not None
         # No step is at stake any more, and an upload also goes on in a new connection.
-        gateway.hub.end_holds()
+        gateway.server.end_holds()
         if away := self._list_missing() - {x.site for x in gateway.list_ready()}:
             names = gateway.label(*sorted(away))
             gateway.note(f"training has ended; waiting for site {names}, or Ctrl-C")
@@ -169,7 +169,7 @@ class Handover:
             upload = Expected(protocol.Model.kind, {}, layouts + inputs)
             connection.owed.expect_one_of(upload, Expected(protocol.Decline.kind))
             # All replicas have the same model, so any can complete another's upload.
-            gateway.hub.expect(connection.number, upload.kind, "model")
+            gateway.server.expect(connection.number, upload.kind, "model")
             label = gateway.label(connection.site)
             gateway.note(f"fetching the model from site {label}")
             gateway.send(connection, protocol.SendModel())
@@ -215,7 +215,7 @@ class Handover:
     def _list_unserved(self) -> set[int]:
         """Returns the sites that have yet to leave in order."""
         stages = set(range(self._spec.num_sites))
-        sites = self.gateway.hub.list_sites() if self._are_replicas else stages
+        sites = self.gateway.server.list_sites() if self._are_replicas else stages
         return sites - {*self._record.served, *self._refused}
 
     def _list_missing(self) -> set[int]:

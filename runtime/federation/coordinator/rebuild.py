@@ -51,7 +51,7 @@ from diamond.runtime.federation.messages.site_connection import EXPECT_HELLO
 from diamond.runtime.federation.network.addresses import Address, parse_address
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.certificates import KEYS_FOLDER
-from diamond.runtime.federation.network.server import Event, Hub
+from diamond.runtime.federation.network.server import Event, SiteServer
 from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import (
     DamagedFileError,
@@ -129,10 +129,12 @@ def rebuild_record(
         owed[connection].check(header, layouts)
 
     with (
-        Hub(authority, listen, check=check, timeout=timeout, note=note) as hub,
+        SiteServer(
+            authority, listen, check=check, timeout=timeout, note=note
+        ) as server,
         record_stop_signals() as signals,
     ):
-        address = parse_address(listen)._replace(port=hub.port)
+        address = parse_address(listen)._replace(port=server.port)
         whom = "each site"
         if authority.list_admitted():
             whom = "any site that does not return by itself"
@@ -143,11 +145,15 @@ def rebuild_record(
         )
         on_listening(address)
         while not signals:
-            if (event := hub.receive(POLL_SECONDS)) is None:
+            if (event := server.receive(POLL_SECONDS)) is None:
                 continue
             try:
                 if inventory := _hear(
-                    event=event, hub=hub, authority=authority, owed=owed, note=note
+                    event=event,
+                    server=server,
+                    authority=authority,
+                    owed=owed,
+                    note=note,
                 ):
                     answers.add(event.site, inventory)
                     step = answers.write_record(run)
@@ -156,13 +162,13 @@ def rebuild_record(
             except IncompleteError as error:
                 note(str(error))
             except ValueError as error:
-                hub.drop(event.connection, str(error))
+                server.drop(event.connection, str(error))
     raise RunInterruptedError("stopped; the same command rebuilds the run", signals[0])
 
 
 def _hear(
     event: Event,
-    hub: Hub,
+    server: SiteServer,
     authority: Authority,
     owed: Mapping[int, Expectations],
     note: NoteFn,
@@ -177,7 +183,7 @@ def _hear(
         case protocol.Hello(version):
             protocol.check_site_version(version)
             owed[connection].expect([EXPECT_INVENTORY])
-            hub.send(connection, protocol.RequestInventory())
+            server.send(connection, protocol.RequestInventory())
         case protocol.Fail(cause):
             # The user may have named the wrong directory, and can then try another.
             authority.mark_invitation(site, "returned")

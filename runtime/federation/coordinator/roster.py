@@ -19,7 +19,7 @@ from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.protocol import Fail, Hello, SiteReady
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 
 POLL_SECONDS = 0.5  # This is the time between two looks for lost connections.
 _AFTER_CONSENT = (protocol.SCAN, protocol.ROSTER, protocol.SUMMARY, SiteReady.kind)
@@ -32,14 +32,14 @@ class Roster:
         self,
         *,
         connections: Mapping[int, SiteConnection],
-        hub: Hub,
+        server: SiteServer,
         group: GroupWatch | None,
         authority: Authority,
         run_dir: Path,
         min_sites: int,
     ) -> None:
         self._connections = connections  # The gateway keeps these up to date.
-        self._hub = hub
+        self._server = server
         self._group = group
         self._authority = authority
         self._run_dir = run_dir
@@ -77,7 +77,7 @@ class Roster:
     def _is_absent(self, connection: SiteConnection) -> bool:
         """Returns whether a connection is only kept for its site's return."""
         is_ready = connection.saved is not None  # No other connection is held.
-        return is_ready and self._hub.get_absence(connection.number) > 0
+        return is_ready and self._server.get_absence(connection.number) > 0
 
     def _publish(self) -> None:
         with self._lock:

@@ -77,7 +77,7 @@ from diamond.runtime.federation.network.addresses import (
     parse_address,
 )
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 from diamond.runtime.federation.spec.inputs import read_tokenizer
 from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.stages.new_data import report_new_data
@@ -318,8 +318,12 @@ def _serve(
             min_sites=min_sites,
             authority=authority,
             saved_work=saved_work,
-            make_hub=partial(
-                Hub, authority, listen, timeout=options.timeout, note=progress.note
+            make_server=partial(
+                SiteServer,
+                authority,
+                listen,
+                timeout=options.timeout,
+                note=progress.note,
             ),
             note=progress.note,
             questions_class=serving.questions_class,
@@ -332,7 +336,7 @@ def _serve(
             gateway.ask_for_data()
         stack.enter_context(gateway.listening())
         signals = stack.enter_context(record_stop_signals())
-        stack.callback(_hang_up_if_hurried, gateway.hub, signals)
+        stack.callback(_hang_up_if_hurried, gateway.server, signals)
         advice = "each joins with its invitation"
         if record.is_new_branch:
             advice += ", and with --branch-from"
@@ -346,7 +350,7 @@ def _serve(
             advice = f"{min_sites} of them resume after a minute's wait for the others"
             if min_sites == num_sites:
                 advice = "they resume once all are back"
-        address = parse_address(listen)._replace(port=gateway.hub.port)
+        address = parse_address(listen)._replace(port=gateway.server.port)
         progress.note(f"listening on {address} for {num_sites} sites; {advice}")
         if not record.saved and (roles := serving.describe_roles()):
             progress.note(roles)
@@ -412,10 +416,10 @@ def _serve(
     return spec, decode_result(record.result, run)
 
 
-def _hang_up_if_hurried(hub: Hub, signals: Sequence[int]) -> None:
+def _hang_up_if_hurried(server: SiteServer, signals: Sequence[int]) -> None:
     """Keeps the promise that a second Ctrl-C exits at once."""
     if len(signals) > 1:
-        hub.abandon_connections()
+        server.abandon_connections()
 
 
 def _open_record(
@@ -635,7 +639,7 @@ def _train(
         if signals and journal.saved_step < journal.num_steps:
             raise _make_interruption(record, signals[0])
         if transport.leaver is not None and journal.saved_step < journal.num_steps:
-            raise _PauseError(gateway.label(transport.leaver), gateway.hub.port)
+            raise _PauseError(gateway.label(transport.leaver), gateway.server.port)
         if spec.session.regime.may_converge and controller.converged_step is None:
             progress.note(NOT_CONVERGED)
         saved_steps = transport.list_final_steps()

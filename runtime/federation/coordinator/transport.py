@@ -198,7 +198,7 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
 
     def count_awaited(self) -> int:
         """Returns how many teams a start waits for. Revoked sites are left out."""
-        num_sites = max(len(self._gateway.hub.list_sites()), self._min_sites)
+        num_sites = max(len(self._gateway.server.list_sites()), self._min_sites)
         return num_sites // self._config.num_stages
 
     def can_catch_up(self, member: int) -> bool:

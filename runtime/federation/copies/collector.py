@@ -206,7 +206,7 @@ class CopyCollector:
         return {
             connection.site: connection
             for connection in self._gateway.list_ready()
-            if not self._gateway.hub.get_absence(connection.number)
+            if not self._gateway.server.get_absence(connection.number)
             and connection.number not in self._unwilling
         }
 

@@ -12,7 +12,7 @@ from diamond.runtime.actors.transports.interface import Link, LossReason
 from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.federation.base_model.served_model import ServedModel
 from diamond.runtime.federation.messages.site_connection import SiteConnection
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.state.record import Record
 
@@ -20,7 +20,7 @@ from diamond.runtime.federation.state.record import Record
 class Gateway(Protocol):
     """The coordinator's connections, as `coordinator/gateway.py` provides them."""
 
-    hub: Hub
+    server: SiteServer
     connections: dict[int, SiteConnection]
     record: Record
     run_dir: Path

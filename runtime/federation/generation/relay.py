@@ -26,7 +26,7 @@ from diamond.runtime.federation.generation import protocol as wire
 from diamond.runtime.federation.generation.stages import open_stage_decoder
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.site_connection import SiteConnection
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.record import Record
 from diamond.runtime.federation.state.results import get_model_step
@@ -134,7 +134,7 @@ class TextRelay:
 
     Args:
         spec: The planned run.
-        hub: Carries the messages.
+        server: Carries the messages.
         record: The run's record, which has a result once training has ended.
         stays: Whether the sites are kept after the end.
         patience: The `--patience`, which an idle team must not exceed.
@@ -149,7 +149,7 @@ class TextRelay:
         self,
         spec: PipelineSpec,
         *,
-        hub: Hub,
+        server: SiteServer,
         record: Record,
         stays: bool,
         patience: float,
@@ -157,7 +157,7 @@ class TextRelay:
         note: NoteFn,
     ) -> None:
         self._spec = spec
-        self._hub = hub
+        self._server = server
         self._record = record
         self._stays = stays
         self._idle_seconds = min(IDLE_SECONDS, patience / 2)
@@ -173,7 +173,7 @@ class TextRelay:
     def submit(self, asker: Asker, request: Request | None) -> None:
         """Takes an asker's request, or None if it has left."""
         self._submitted.append((asker, request))
-        self._hub.wake()
+        self._server.wake()
 
     def find_obstacle(self, *, may_wait: bool) -> str | None:
         """Returns why no team can answer, or with `may_wait`, why none ever will."""
@@ -254,7 +254,7 @@ class TextRelay:
             return False
         had_team = bool(self._list_teams())
         site.is_staying = True
-        self._hub.send(connection.number, wire.Stay())
+        self._server.send(connection.number, wire.Stay())
         if self._list_teams() and not had_team:
             self._note("the sites stay to answer `diamondc sample`, until Ctrl-C")
         return True
@@ -264,7 +264,7 @@ class TextRelay:
         self.fail("`diamondc serve` is ending")
         staying = {number: x for number, x in self._sites.items() if x.is_staying}
         for site in staying.values():
-            self._hub.send(site.connection.number, protocol.Bye())
+            self._server.send(site.connection.number, protocol.Bye())
         return list(staying)
 
     def fail(self, reason: str) -> None:
@@ -295,7 +295,9 @@ class TextRelay:
             number: site
             for number, site in self._sites.copy().items()
             if (site.is_staying if self._record.result else site.is_training)
-            and not (site.lacks_model or self._hub.get_absence(site.connection.number))
+            and not (
+                site.lacks_model or self._server.get_absence(site.connection.number)
+            )
         }
         teams = self._spec.grid.list_teams()
         return [[able[x] for x in team] for team in teams if able.keys() >= set(team)]
@@ -352,12 +354,12 @@ class TextRelay:
             self._note("the pause for `diamondc sample` is over")
         for site in pause.team:
             site.num_outdated = len(site.unanswered)
-            self._hub.send(site.connection.number, wire.Resume())
+            self._server.send(site.connection.number, wire.Resume())
 
     def _advance(self, pause: _Pause) -> None:
         """Gives a paused team its next request, or lets it go."""
         for site in pause.team:
-            if self._hub.get_absence(site.connection.number):
+            if self._server.get_absence(site.connection.number):
                 self._fail_with(site, "does not respond; ask again once it is back")
                 return
         idle_seconds = 0.0 if pause.is_busy else time.monotonic() - pause.changed_at
@@ -435,7 +437,7 @@ class TextRelay:
     ) -> None:
         site.expected.append(expected)
         site.unanswered.append(message)
-        self._hub.send(site.connection.number, message)
+        self._server.send(site.connection.number, message)
 
     def _take_reply(
         self,

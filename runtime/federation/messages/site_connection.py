@@ -21,7 +21,7 @@ class SiteConnection:
     """One connection of a site.
 
     Attributes:
-        number: The number that the `Hub`, the listening port, gave the connection.
+        number: The number that the `SiteServer` gave the connection.
         site: The site's index, as its certificate shows it.
         owed: The messages that the site may send next.
         awaits: The kind of the question whose answer the site waits for, if any.

@@ -1,11 +1,11 @@
-"""Keeps a site's streams to its neighbors, with a `Hub` and with `Connection`s.
+"""Keeps a site's streams to its neighbors, with a `SiteServer` and `Connection`s.
 
 The coordinator tells a site of each neighbor with a `PeerInfo`. A site that has offered
-an address runs a hub, which admits exactly the certificates of its neighbors. A site's
-own certificate is only a client's, so the coordinator signs a server's for the same
-key. That has a random name, which the neighbors get in their `PeerInfo` and demand when
-they dial. The name is new for each connection to the coordinator, so a site that has
-been revoked cannot use its old certificate, and no stream joins the sites of two
+an address runs a server, which admits exactly the certificates of its neighbors. A
+site's own certificate is only a client's, so the coordinator signs a server's for the
+same key. That has a random name, which the neighbors get in their `PeerInfo` and demand
+when they dial. The name is new for each connection to the coordinator, so a site that
+has been revoked cannot use its old certificate, and no stream joins the sites of two
 coordinators.
 """
 
@@ -22,7 +22,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.network import addresses
 from diamond.runtime.federation.network.errors import ClosedError, RefusedError
 from diamond.runtime.federation.network.peer_info import PeerInfo
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 from diamond.runtime.federation.network.site import Connection, FromPeer, Identity
 from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.network.uplink import Uplink
@@ -65,7 +65,7 @@ def has_answered(stream: Stream) -> bool:
 class PeerStreams:
     """Dials and admits the site's neighbors, until it is closed.
 
-    It is also the `Admission` of the site's hub.
+    It is also the `Admission` of the site's server.
 
     Attributes:
         identity: The site's key and certificates.
@@ -98,7 +98,7 @@ class PeerStreams:
         """Opens the port with a server's certificate, or raises `SetupError`."""
         if not self._certificate:
             self._certificate = certificate
-            self._stack.enter_context(_PeerHub(self, address))
+            self._stack.enter_context(_PeerServer(self, address))
 
     def update(self, peer_infos: Mapping[int, PeerInfo]) -> None:
         """Shuts out each site whose entry is gone or changed, and dials new ones."""
@@ -186,8 +186,8 @@ class PeerStreams:
         self.note(f"port {port} is open to this site's neighbors")
 
 
-class _PeerHub(Hub):
-    """A hub that hands its streams and their messages to `PeerStreams`."""
+class _PeerServer(SiteServer):
+    """A server that hands its streams and their messages to `PeerStreams`."""
 
     def __init__(self, peers: PeerStreams, listen: str) -> None:
         def check(_: int, site: int, header: dict[str, Any], layouts: Layouts) -> None:

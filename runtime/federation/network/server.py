@@ -2,7 +2,8 @@
 
 gRPC serves each call on a thread of its own. Those threads put the sites' messages and
 the losses of their connections into one queue, which the coordinator reads with
-`Hub.receive`. A site is known by its certificate, and is dropped when that is revoked.
+`SiteServer.receive`. A site is known by its certificate, and is dropped when that is
+revoked.
 """
 
 import contextlib
@@ -51,7 +52,7 @@ REVOCATION_SECONDS = 1.0  # The list of sites is read again after this time.
 # for this long.
 HANDSHAKE_SECONDS = 30
 SPARE_CALLS = 16
-# A hub that closes gives a site that was just dropped this long to receive the reason.
+# A closing server gives a site that was just dropped this long to receive the reason.
 GRACE_SECONDS = 1.0
 CLOSED = "closed its connection"  # This is the reason if a site has left in order.
 _IS_TAKEN = "another `join` with this site's key is still in contact with it"
@@ -61,7 +62,7 @@ class Event(NamedTuple):
     """A message from a site, or the loss of its connection.
 
     Attributes:
-        connection: A number that no other connection of this hub has.
+        connection: A number that no other connection of this server has.
         site: The index that the site's certificate stands for.
         content: A message or, as the connection's last event, the reason for its loss.
             A reason begins with a verb, so that "site 2" can be put before it.
@@ -98,7 +99,7 @@ class Admission(Protocol):
         """Returns the server's key, its certificate, and the roots that it trusts."""
 
     def record_port(self, port: int) -> None:
-        """Takes note of the port that the hub has opened."""
+        """Takes note of the port that the server has opened."""
 
     def enroll(self, secret: bytes, request: bytes, /) -> tuple[int, bytes]:
         """Returns an invitation's site and a certificate, or raises `RefusedError`."""
@@ -113,11 +114,11 @@ class Admission(Protocol):
         """Returns a site's number, with its name if that is known."""
 
 
-class Hub:
+class SiteServer:
     """Listens for sites. Leaving the `with` block first delivers what is queued.
 
     Args:
-        authority: Decides who is admitted, also while the hub runs.
+        authority: Decides who is admitted, also while the server runs.
         listen: `HOST:PORT`. A wildcard stands for all addresses of IPv4 and IPv6.
         check: Called on a connection's own thread before a message's arrays are
             allocated. To drop the site, it raises `ValueError` with such a reason as
@@ -176,12 +177,12 @@ class Hub:
         # and its previous one, which may still be closing.
         max_calls = 2 * num_sites + SPARE_CALLS
         max_sockets = 2 * num_sites + limits.SPARE_SOCKETS
-        self._pool = ThreadPoolExecutor(max_calls, "hub")
+        self._pool = ThreadPoolExecutor(max_calls, "server")
         handlers = {
             rpc.ENROLL: grpc.stream_stream_rpc_method_handler(self._enroll),
             rpc.STREAM: grpc.stream_stream_rpc_method_handler(self._serve),
         }
-        self._server = grpc.server(
+        self._grpc_server = grpc.server(
             self._pool,
             [grpc.method_handlers_generic_handler(rpc.SERVICE, handlers)],
             options=[
@@ -200,7 +201,7 @@ class Hub:
 
     def __enter__(self) -> Self:
         self._authority.record_port(self.port)
-        self._server.start()
+        self._grpc_server.start()
         # A background thread rereads the list of sites, and drops those that were
         # revoked. It ignores a list that cannot be read, so the connected sites then
         # stay, although new connections are refused.
@@ -224,7 +225,7 @@ class Hub:
             for stream in streams:
                 stream.end(ClosedError())
             self._stack.close()
-            has_stopped = self._server.stop(grace=GRACE_SECONDS)
+            has_stopped = self._grpc_server.stop(grace=GRACE_SECONDS)
             if not has_stopped.wait(GRACE_SECONDS):
                 # gRPC waits for every pending write, even on a path that is silent.
                 for socket in self._sockets.list_connected():
@@ -295,7 +296,7 @@ class Hub:
         return found.stream.arrivals.measure_rate() if found else None
 
     def watching_loss(self, run_dir: Path) -> contextlib.AbstractContextManager[None]:
-        """Tells the user and `status` of the packets that the hub or its sites lose."""
+        """Tells the user and `status` of packets that the server or its sites lose."""
 
         def list_reported() -> list[PacketLoss]:
             streams = self._latest.copy().values()
@@ -321,7 +322,7 @@ class Hub:
         return seconds > patience
 
     def abandon_transfers(self) -> None:
-        """Ends the connections whose transfers would hold up the hub's closing."""
+        """Ends the connections whose transfers would hold up the server's closing."""
         for stream in list(self._latest.values()):
             stream.abandon_transfer()
 
@@ -371,7 +372,7 @@ class Hub:
         for local in locals_:
             target = str(local._replace(port=port))
             try:
-                port = self._server.add_secure_port(target, credentials)
+                port = self._grpc_server.add_secure_port(target, credentials)
             except RuntimeError:
                 raise PortInUseError(
                     f"cannot listen on {target}: choose another port"
@@ -472,7 +473,7 @@ class Hub:
     def _check_message(
         self, number: int, site: int, header: dict[str, Any], layouts: Layouts
     ) -> None:
-        """Calls the hub's `check`, and makes any error a reason to drop the site."""
+        """Calls the server's `check`, and makes any error a reason to drop the site."""
         try:
             self._check(number, site, header, layouts)
         except ValueError:

@@ -62,9 +62,9 @@ class _Call(NamedTuple):
 class Stream:
     """Carries messages over two-way gRPC calls, for a site or for the coordinator.
 
-    The *owner* is the `Hub` or `Connection` that has made the stream. For each call, it
-    passes `write_frames()` to gRPC as the frames to send, and then passes the frames
-    that gRPC receives to `attach`.
+    The *owner* is the `SiteServer` or `Connection` that has made the stream. For each
+    call, it passes `write_frames()` to gRPC as the frames to send, and then passes the
+    frames that gRPC receives to `attach`.
 
     Args:
         timeout: Seconds of silence after which the stream ends with `TimeoutError`.

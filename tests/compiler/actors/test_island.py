@@ -29,7 +29,7 @@ from tests.helpers.schemes import examples_of, task_of, tiny_batch
 STEPS = 7
 
 
-class Hub:
+class Relay:
     """Connects members that run in threads, and counts what they send."""
 
     def __init__(self, size: int) -> None:
@@ -61,7 +61,7 @@ def train_islands(scheme, task, program):
     size = scheme.mesh[0].size
     per_island = len(program.mesh.devices.flat) // size
     shapes = program.executables.batch_shapes
-    hub, results = Hub(size), [None] * size
+    relay, results = Relay(size), [None] * size
 
     def train(rank):
         devices = jax.devices()[rank * per_island :][:per_island]
@@ -74,7 +74,9 @@ def train_islands(scheme, task, program):
             pending = island.begin_step(
                 state, {n: v[rows] for n, v in batch.items()}, rank
             )
-            state, _ = island.finish_step(pending, island.full_group, hub.connect(rank))
+            state, _ = island.finish_step(
+                pending, island.full_group, relay.connect(rank)
+            )
         results[rank] = jax.tree.map(np.asarray, island.program.params(state))
 
     threads = [threading.Thread(target=train, args=(r,)) for r in range(size)]
@@ -82,7 +84,7 @@ def train_islands(scheme, task, program):
         thread.start()
     for thread in threads:
         thread.join()
-    return jax.tree.map(lambda *copies: np.mean(copies, 0), *results), hub.num_bytes
+    return jax.tree.map(lambda *copies: np.mean(copies, 0), *results), relay.num_bytes
 
 
 CASES = {

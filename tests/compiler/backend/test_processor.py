@@ -17,7 +17,7 @@ from diamond.compiler.backend import compat, fused_update, processor
 from diamond.compiler.backend.convolutions import choice, folding, winograd
 from diamond.dsl.load import load_text
 from diamond.runtime.core.reference import ReferenceEngine
-from tests.compiler.actors.test_island import Hub
+from tests.compiler.actors.test_island import Relay
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_an_update_does_not_copy_the_weights():
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", ["fp32", "fp64"])
 def test_hosts_with_different_choices_keep_equal_replicas(monkeypatch, precision):
-    host, hub, folding_hosts = threading.local(), Hub(2), set()
+    host, relay, folding_hosts = threading.local(), Relay(2), set()
     widen = folding.widen_window
     for module in (choice, winograd, compat.lowering, compat.compilation, fused_update):
         monkeypatch.setattr(module, "is_tuned_for_avx512", lambda: host.rank == 1)
@@ -108,7 +108,7 @@ def test_hosts_with_different_choices_keep_equal_replicas(monkeypatch, precision
         host.rank = rank
         with set_precision():
             island = Island(*parts, [jax.devices()[rank]])
-            state, link = island.program.init(jax.random.key(0)), hub.connect(rank)
+            state, link = island.program.init(jax.random.key(0)), relay.connect(rank)
             for batch in batches:
                 share = {name: np.split(x, 2)[rank] for name, x in batch.items()}
                 pending = island.begin_step(state, share, rank)

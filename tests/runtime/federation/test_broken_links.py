@@ -16,7 +16,7 @@ from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.meter import Meter
 from diamond.runtime.federation.state.record import SiteFile
-from tests.helpers.hubs import allow, serving
+from tests.helpers.site_servers import allow, serving
 from tests.helpers.studies import PATIENCE, Consortium, write_scheme
 
 LOCAL = "consistency = local(every = 2)"
@@ -98,7 +98,7 @@ def test_a_site_that_misses_its_dismissal_is_awaited(study, monkeypatch):
     def lose_last_bye(gateway, connection, message, send=SiteGateway.send):
         kinds.append(message.kind)
         if message.kind == "bye" and kinds.count("bye") == 2:
-            gateway.hub._latest[connection.site].end(EOFError())
+            gateway.server._latest[connection.site].end(EOFError())
         send(gateway, connection, message)
 
     kinds = []

@@ -71,7 +71,7 @@ def test_the_ten_minutes_run_only_while_the_needed_site_is_away(
     ending.run(lambda: ending.fetch({0}, []))
     assert (gateway.time, gateway.dropped) == (ended_at, dropped)
     assert not gateway.record.has_model
-    assert gateway.hub.end_holds.called
+    assert gateway.server.end_holds.called
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_the_ten_minutes_run_only_while_the_needed_site_is_away(
 def test_an_absent_site_is_awaited_unless_it_is_revoked_or_spare(
     spec, admitted, ended_at, unserved, gateway
 ):
-    gateway.hub.list_sites = lambda: admitted
+    gateway.server.list_sites = lambda: admitted
     gateway.connect(0, saved=[])
     answer_result(gateway, protocol.HasModel(2))
     open_handover(gateway, spec).run(collect=list, read=list)

@@ -48,7 +48,7 @@ def test_the_next_site_is_asked_if_one_does_not_send_the_model(first):
         record=record, connections=connections, send=send, receive=receive
     )
     gateway.configure_mock(drop=close, dismiss=close, list_ready=connections.values)
-    gateway.hub.list_sites = lambda: {0, 1}
+    gateway.server.list_sites = lambda: {0, 1}
     handover, fetched = (
         Handover(MagicMock(num_sites=2, quorum=None), gateway, bool, 9),
         [],

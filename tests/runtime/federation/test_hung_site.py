@@ -7,13 +7,13 @@ import pytest
 from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.failures import DeviceError
 from diamond.runtime.federation.site import join
-from tests.helpers.hubs import HELLO, TIMEOUT, serving
+from tests.helpers.site_servers import HELLO, TIMEOUT, serving
 
 
 def test_a_dropped_site_exits_although_it_reads_no_message(tmp_path, monkeypatch):
     def hang(site, link):
         link.send(HELLO)
-        run.hub.drop(run.hear().connection, "has not answered for 9 s")
+        run.server.drop(run.hear().connection, "has not answered for 9 s")
         raise failures.get(timeout=TIMEOUT)
 
     failures = queue.Queue()

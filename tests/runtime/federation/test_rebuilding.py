@@ -30,7 +30,7 @@ from diamond.runtime.federation.messages.protocol import (
     PolicyError,
 )
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.state import record_backup
@@ -241,7 +241,7 @@ def test_replicas_go_on_after_mistakes_and_keep_their_best(tmp_path, monkeypatch
 
     forget_coordinator(study)
     futures = *study.start_sites(sites=[0]), study.start(join_late)
-    monkeypatch.setattr(Hub, "list_sites", lambda _: {0, 1})
+    monkeypatch.setattr(SiteServer, "list_sites", lambda _: {0, 1})
     study.serve(rebuilds=True, min_sites=1, may_change=True)
     assert [x.result(PATIENCE).best_step for x in futures] == [2, 2]
     assert len(summarize_audit(study.site_dir(1))["agreed"]) == 3

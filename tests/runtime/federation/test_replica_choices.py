@@ -169,7 +169,7 @@ def test_an_invitation_accepts_no_loss_under_masks(is_masked, holders, open_repl
 def test_the_first_start_awaits_all_but_revoked_sites(admitted, holders, open_replicas):
     replicas = open_replicas(["", "", AWAY])
     replicas.record.saved = []
-    replicas.gateway.hub.list_sites = lambda: admitted
+    replicas.gateway.server.list_sites = lambda: admitted
     assert replicas.start() == (0, holders)
 
 
@@ -263,7 +263,7 @@ def test_patience_runs_only_for_a_site_that_can_answer(
     [([0, 1], {}, [5]), ([0], {}, []), ([0, 1], {"sends_state": True}, [])],
 )
 def test_a_site_is_hurried_only_if_its_loss_is_cheap(done, flags, limits, replicas):
-    hurry = replicas.gateway.hub.hurry
+    hurry = replicas.gateway.server.hurry
     replicas.instruct(6)
     for site in range(3):
         replicas.connections[site].owed.expect([])

@@ -16,7 +16,7 @@ from diamond.runtime.federation.network.site import Connection, enroll
 from diamond.runtime.federation.site import join
 from diamond.runtime.federation.site.directory import follow_move
 from diamond.runtime.federation.state.record import SiteFile, read_site_file
-from tests.helpers.hubs import HELLO, TIMEOUT, allow, serving
+from tests.helpers.site_servers import HELLO, TIMEOUT, allow, serving
 from tests.helpers.studies import KilledError, Watcher, kill
 
 

@@ -275,7 +275,7 @@ class ReplicaTransport(SiteTransport[ReplicaSpec, Replica]):
             if given.sends_state:
                 # If the state's receiver is lost, and the run goes back to the same
                 # checkpoint, this site need not upload the state again.
-                self._gateway.hub.expect(
+                self._gateway.server.expect(
                     connection=site.connection.number,
                     kind=rounds.ShareState.kind,
                     name=f"state-{site.connection.site}",
@@ -362,12 +362,14 @@ class ReplicaTransport(SiteTransport[ReplicaSpec, Replica]):
             # of its link is still unknown. The site is only asked for heartbeats, and
             # the time that they take to arrive measures that delay.
             if not site.has_trained:
-                self._gateway.hub.hurry(connection, math.inf)
+                self._gateway.server.hurry(connection, math.inf)
             elif are_enough and is_usual and self._means.accepts(site.all_batches):
                 # Dropping the site would waste its work of this round. It may therefore
                 # be silent for at least a tenth of the time that the round has taken so
                 # far.
-                self._gateway.hub.hurry(connection, (self.now() - site.asked_at) / 10)
+                self._gateway.server.hurry(
+                    connection, (self.now() - site.asked_at) / 10
+                )
 
     def _translate(
         self, member: int, site: Replica, message: Message

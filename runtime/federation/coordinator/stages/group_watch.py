@@ -20,7 +20,7 @@ from diamond.runtime.federation.messages.expectations import Expected, accept_an
 from diamond.runtime.federation.messages.protocol import FAILURES, StepTimes
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.errors import clean_text
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 
 # The bounds keep every product and ratio of a site's figures finite.
 MIN_FIGURE = 1e-15
@@ -87,13 +87,13 @@ class GroupWatch:
             connection.owed.allow(_EXPECT_ROUTES)
 
     def note_received(
-        self, connection: SiteConnection, message: Message, hub: Hub
+        self, connection: SiteConnection, message: Message, server: SiteServer
     ) -> None:
         """Takes note of a checked message from a site."""
         if isinstance(message, StepTimes):
             self._figures[connection.site] = message.export_fields() | {
                 "device": shorten(clean_text(message.device)),
-                "up": hub.measure_rate(connection.number),
+                "up": server.measure_rate(connection.number),
             }
         elif isinstance(message, protocol.Hello):
             # Another machine may have taken this number, with its own card and link.

@@ -34,7 +34,7 @@ def offer_sampling(
     record = gateway.record
     relay = gateway.text_relay = TextRelay(
         spec,
-        hub=gateway.hub,
+        server=gateway.server,
         record=record,
         stays=stays,
         patience=patience,

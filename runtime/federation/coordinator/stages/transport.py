@@ -232,7 +232,7 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
             site.is_training = False
             site.asked_at = self.now()
             connection.owed.allow(EXPECT_READY)
-        elif self._gateway.hub.count_queued(connection.number) > max_queued:
+        elif self._gateway.server.count_queued(connection.number) > max_queued:
             # A site that answered without reading would fill this machine's memory.
             self._gateway.drop(connection, "does not read what the other stages send")
         elif isinstance(message, rounds.Results):
@@ -310,12 +310,12 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
 
     def _list_present(self) -> dict[int, _Stage]:
         """Returns the sites that are ready and not silent, by their numbers."""
-        hub = self._gateway.hub
+        server = self._gateway.server
         sites = self._members.values()
         return {
             x.connection.site: x
             for x in sites
-            if not hub.get_absence(x.connection.number)
+            if not server.get_absence(x.connection.number)
         }
 
     def _are_enough(self, sites: Collection[int]) -> bool:
@@ -388,7 +388,7 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
         grace = self._spec.quorum.grace if self._spec.quorum else math.inf
         can_go_on = now - self._short_at > max(grace, REDIAL_SECONDS)
         for site in self._members.values():
-            absence = self._gateway.hub.get_absence(site.connection.number)
+            absence = self._gateway.server.get_absence(site.connection.number)
             # A site that does not train has nothing in memory to wait for.
             is_due = not site.is_training or (can_go_on and absence > grace)
             if absence and is_due and not site.connection.dropped_for:
@@ -427,7 +427,7 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
         patience = self._patience
         # One stage's long message keeps all the others waiting, however sound they are.
         stalled = [
-            gateway.hub.is_stalled(site.connection.number, self._heard_at, patience)
+            gateway.server.is_stalled(site.connection.number, self._heard_at, patience)
             for site in self._members.values()
             if site.is_training
         ]
@@ -460,7 +460,7 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
             del self._members[member]
             self._refuse(connection, recorded[-1])
             return
-        self._gateway.hub.hold(connection.number)
+        self._gateway.server.hold(connection.number)
         connection.owed.allow(Expected(protocol.Leave.kind))
         if connection.last_instruction is None:
             connection.owed.delegate(rounds.StageMessage.kind, allowance.spend)

@@ -24,7 +24,7 @@ from diamond.runtime.federation.network.invitation import (
 from diamond.runtime.federation.network.release import RELEASE
 from diamond.runtime.federation.network.rpc import grpc
 from diamond.runtime.federation.network.site import Connection, enroll
-from tests.helpers.hubs import HELLO, TIMEOUT, allow, serving
+from tests.helpers.site_servers import HELLO, TIMEOUT, allow, serving
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def create(folder, name="study", num_sites=3, address="a.example:7000"):
 def assert_refused(run, identity, match, error=RefusedError):
     with pytest.raises(error, match=match):
         Connection(identity, timeout=TIMEOUT, check=allow)
-    assert run.hub.receive(0) is None
+    assert run.server.receive(0) is None
 
 
 def test_an_invitation_is_one_short_word_that_survives_an_email(tmp_path):
@@ -220,7 +220,7 @@ def test_certificates_that_the_run_did_not_sign_fail_the_handshake(run, tmp_path
 
 
 def test_a_caller_without_tls_gets_nothing(run):
-    with grpc.insecure_channel(f"127.0.0.1:{run.hub.port}") as channel:
+    with grpc.insecure_channel(f"127.0.0.1:{run.server.port}") as channel:
         call = channel.stream_stream(f"/{rpc.SERVICE}/{rpc.STREAM}")(iter(()))
         assert call.code() == grpc.StatusCode.UNAVAILABLE
 
@@ -262,7 +262,7 @@ def test_another_protocol_version_is_named_and_burns_nothing(run, monkeypatch):
 
 
 def test_enrolments_beyond_the_limit_are_put_off(run):
-    run.hub._enrolments = limits.RateLimit(per_second=0, burst=1)
+    run.server._enrolments = limits.RateLimit(per_second=0, burst=1)
     run.enroll(0)
     with pytest.raises(UnreachableError, match="too many callers"):
         run.enroll(1)

@@ -16,7 +16,7 @@ from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.site import audit
 from diamond.runtime.federation.site.meter import Meter, MeteredLink
 from diamond.runtime.federation.state.record import SiteFile
-from tests.helpers.hubs import TIMEOUT, allow, serving
+from tests.helpers.site_servers import TIMEOUT, allow, serving
 
 POST = StageMessage(0, (1,), "activations", [np.arange(1001), np.zeros(0)])
 
@@ -28,7 +28,9 @@ def ends(tmp_path):
         run = stack.enter_context(serving(tmp_path))
         near, far = stack.enter_context(run.connected(run.enroll(0)))
         yield MeteredLink(near, Meter(SiteFile(), tmp_path), log), run
-        run.hub.drop(far, "is done")  # The hub would wait for a site that broke off.
+        run.server.drop(
+            far, "is done"
+        )  # The server would wait for a site that broke off.
 
 
 def test_the_sender_goes_on_and_the_order_is_kept(ends, tmp_path, monkeypatch):

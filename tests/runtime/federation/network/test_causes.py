@@ -21,7 +21,7 @@ from diamond.runtime.federation.network.addresses import (
 from diamond.runtime.federation.network.causes import explain_failure
 from diamond.runtime.federation.network.errors import RefusedError, UnreachableError
 from diamond.runtime.federation.network.site import Connection
-from tests.helpers.hubs import (
+from tests.helpers.site_servers import (
     allow,
     find_closed_port,
     forward,
@@ -59,7 +59,7 @@ def stay_silent(client):
 
 def test_a_tunnel_under_another_name_just_works(run, monkeypatch):
     monkeypatch.setenv("https_proxy", f"127.0.0.1:{find_closed_port()}")
-    with listening(lambda client: forward(client, run.hub.port)) as tunnel:
+    with listening(lambda client: forward(client, run.server.port)) as tunnel:
         identity = run.enroll(0, tunnel.replace("127.0.0.1", "localhost"))
         with run.connected(identity):
             pass
@@ -72,7 +72,7 @@ def test_a_proxy_with_a_login_is_used(run, monkeypatch, variable):
     def proxy(client):
         requests.append(read_request(client))
         client.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-        forward(client, run.hub.port)
+        forward(client, run.server.port)
 
     with listening(proxy) as address:
         monkeypatch.setenv(variable, f"http://ann:p%40ss@{address}/")
@@ -237,14 +237,14 @@ def test_ipv6_literals_work(tmp_path):
         pytest.skip("needs IPv6")
     with serving(tmp_path, "[::1]:0") as run:
         identity = run.enroll(0)
-        assert identity.address == f"[::1]:{run.hub.port}"
+        assert identity.address == f"[::1]:{run.server.port}"
         with run.connected(identity):
             pass
 
 
 QUIET = """
 import pathlib, sys
-from tests.helpers.hubs import serving
+from tests.helpers.site_servers import serving
 from diamond.runtime.federation.network.errors import RefusedError
 folder = pathlib.Path(sys.argv[1])
 with serving(folder / "a") as run, serving(folder / "b") as other:

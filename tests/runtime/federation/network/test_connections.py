@@ -1,4 +1,4 @@
-"""Messages between a hub and its sites: order, limits, and every way to end."""
+"""Messages between a server and its sites: order, limits, and every way to end."""
 
 import contextlib
 import gc
@@ -14,11 +14,17 @@ import pytest
 
 from diamond.runtime.actors.messages import RawMessage, encode_message
 from diamond.runtime.failures import PortInUseError, SetupError
-from diamond.runtime.federation.network import frames, limits, silence, stream
-from diamond.runtime.federation.network import server as hub
+from diamond.runtime.federation.network import frames, limits, server, silence, stream
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.network.site import Connection
-from tests.helpers.hubs import HELLO, TIMEOUT, allow, forward, listening, serving
+from tests.helpers.site_servers import (
+    HELLO,
+    TIMEOUT,
+    allow,
+    forward,
+    listening,
+    serving,
+)
 from tests.helpers.transports import wait_until
 
 LARGE = np.arange(2**21, dtype=np.float32)  # twice what gRPC takes in one message
@@ -35,7 +41,7 @@ def test_messages_keep_their_order_and_their_bits(tmp_path):
         for _ in payloads:
             event = run.hear()
             assert event[:2] == (number, 2)
-            run.hub.send(number, event.content)
+            run.server.send(number, event.content)
         for arrays in payloads:
             for got, sent in zip(link.receive().arrays, arrays, strict=True):
                 assert (got.dtype, got.shape) == (sent.dtype, sent.shape)
@@ -49,15 +55,15 @@ def test_a_site_that_leaves_first_delivers_what_is_queued(tmp_path):
         assert run.hear().content.arrays[0][-1] == LARGE[-1]
         assert run.hear() == (number, 0, "closed its connection")
         link.send(HELLO)
-        run.hub.send(number, HELLO)
-        assert run.hub.receive(0) is None
+        run.server.send(number, HELLO)
+        assert run.server.receive(0) is None
 
 
-def test_a_hub_that_closes_first_delivers_what_is_queued(tmp_path):
+def test_a_server_that_closes_first_delivers_what_is_queued(tmp_path):
     with serving(tmp_path) as run:
         link = Connection(run.enroll(0), timeout=TIMEOUT, check=allow)
         link.send(HELLO)
-        run.hub.send(run.hear().connection, RawMessage({"kind": "last"}, [LARGE]))
+        run.server.send(run.hear().connection, RawMessage({"kind": "last"}, [LARGE]))
     with link:
         assert link._stream.ending is not None
         assert link.receive().arrays[0][-1] == LARGE[-1]
@@ -66,14 +72,14 @@ def test_a_hub_that_closes_first_delivers_what_is_queued(tmp_path):
                 link.receive()
 
 
-def test_a_closing_hub_gives_up_on_a_site_that_beats_but_does_not_read(tmp_path):
+def test_a_closing_server_gives_up_on_a_site_that_beats_but_does_not_read(tmp_path):
     with serving(tmp_path) as run:
         link = Connection(run.enroll(0), timeout=TIMEOUT, check=allow)
         link.send(HELLO)
         number = run.hear().connection
         for _ in range(limits.MAX_UNREAD_MESSAGES + 1):
-            run.hub.send(number, HELLO)
-        end = run.hub._connections[number].stream
+            run.server.send(number, HELLO)
+        end = run.server._connections[number].stream
         link._stream._hear_beat(0, 0.5, frames.WINDOW_BYTES)
         end._timeout = 0.5
     assert isinstance(end.ending, TimeoutError)
@@ -89,12 +95,12 @@ def test_a_dropped_site_hears_why_and_is_not_heard_again(tmp_path):
         for _ in range(3):
             link.send(HELLO)
         wait_until(lambda: len(seen) == 4)
-        run.hub.drop(number, "sent\x1b[2J\nnonsense" + "!" * 10**5)
+        run.server.drop(number, "sent\x1b[2J\nnonsense" + "!" * 10**5)
         assert run.hear().content.startswith("sent?[2J nonsense!")
         with pytest.raises(RefusedError, match=r"site 1 sent\?\[2J nonsense!{,500}…$"):
             link.receive()
         assert link._stream.ending is not None
-        assert run.hub.receive(0) is None
+        assert run.server.receive(0) is None
 
 
 def test_the_coordinators_full_disk_refuses_no_site(tmp_path):
@@ -161,7 +167,7 @@ def test_a_site_refuses_what_its_check_refuses_and_keeps_the_reason(
 
     with serving(tmp_path) as run:
         with run.connected(run.enroll(0), check=check) as (link, number):
-            run.hub.send(number, HELLO)
+            run.server.send(number, HELLO)
             with pytest.raises(RefusedError, match=r"coordinator at \S+ asked for sec"):
                 link.receive()
         assert run.hear().content == "lost its connection"
@@ -215,20 +221,22 @@ def test_messages_beyond_the_rate_wait(tmp_path, monkeypatch):
         assert len(asked) >= 10
 
 
-@pytest.mark.parametrize("impatient", ["hub", "site"])
+@pytest.mark.parametrize("impatient", ["server", "site"])
 def test_silence_is_a_loss(tmp_path, impatient):
     is_cut = threading.Event()
     with (
         serving(tmp_path) as run,
         listening(
-            lambda client: forward(client, run.hub.port, lambda _: not is_cut.is_set())
+            lambda client: forward(
+                client, run.server.port, lambda _: not is_cut.is_set()
+            )
         ) as tunnel,
         run.connected(run.enroll(0, tunnel)) as (link, number),
     ):
-        ends = {"hub": run.hub._connections[number].stream, "site": link._stream}
+        ends = {"server": run.server._connections[number].stream, "site": link._stream}
         is_cut.set()
         ends[impatient]._timeout = 0.5  # only now, or a slow handshake would count
-        if impatient == "hub":
+        if impatient == "server":
             assert run.hear().content.startswith("did not respond for")
         else:
             with pytest.raises(ConnectionError, match="did not respond for"):
@@ -237,7 +245,7 @@ def test_silence_is_a_loss(tmp_path, impatient):
             end.end(EOFError())
 
 
-def test_an_idle_site_beats_as_often_as_the_hub_needs(tmp_path, monkeypatch):
+def test_an_idle_site_beats_as_often_as_the_server_needs(tmp_path, monkeypatch):
     monkeypatch.setattr(stream, "BEATS_PER_TIMEOUT", 1000)
     with serving(tmp_path) as run, run.connected(run.enroll(0), 1e9) as (link, _):
         before = link.num_sent_bytes
@@ -264,7 +272,7 @@ def test_reconnecting_leaves_nothing_behind(tmp_path):
         return sum(type(each) is stream.Stream for each in gc.get_objects())
 
     def count_threads():  # but for the pool, which has a limit
-        return sum(not each.name.startswith("hub") for each in threading.enumerate())
+        return sum(not each.name.startswith("server") for each in threading.enumerate())
 
     with serving(tmp_path) as run:
         identity = run.enroll(0)
@@ -288,19 +296,19 @@ def test_more_sites_than_a_default_pool_has_threads(tmp_path):
         assert {run.hear().site for _ in links} == set(range(40))
 
 
-def test_the_hub_has_its_address_alone(tmp_path):
+def test_the_server_has_its_address_alone(tmp_path):
     with serving(tmp_path) as run:
-        taken = f"127.0.0.1:{run.hub.port}"
+        taken = f"127.0.0.1:{run.server.port}"
         with (
             pytest.raises(PortInUseError, match=f"{taken}: address already in use"),
             serving(tmp_path / "other", taken),
         ):
             pass
         with socket.socket() as probe:
-            probe.bind(("127.0.0.2", run.hub.port))
+            probe.bind(("127.0.0.2", run.server.port))
         with socket.socket() as probe, pytest.raises(OSError, match="in use"):
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            probe.bind(("127.0.0.1", run.hub.port))
+            probe.bind(("127.0.0.1", run.server.port))
     with (
         pytest.raises(SetupError, match="this machine does not have that address"),
         serving(tmp_path, "192.0.2.1:7000"),
@@ -313,16 +321,16 @@ def test_strangers_cannot_take_all_sockets(tmp_path, monkeypatch):
     with serving(tmp_path, sites=1) as run:
         identity = run.enroll(0)
         with run.connected(identity) as (link, _), contextlib.ExitStack() as stack:
-            address = ("127.0.0.1", run.hub.port)
+            address = ("127.0.0.1", run.server.port)
             idle = [
                 stack.enter_context(socket.create_connection(address)) for _ in range(8)
             ]
-            assert select.select(idle, [], [], hub.HANDSHAKE_SECONDS / 2)[0]
+            assert select.select(idle, [], [], server.HANDSHAKE_SECONDS / 2)[0]
             link.send(HELLO)
             assert run.hear().content == RawMessage(HELLO.header, [])
 
 
-def test_a_restarted_hub_knows_its_sites(tmp_path):
+def test_a_restarted_server_knows_its_sites(tmp_path):
     with serving(tmp_path) as run:
         identity = run.enroll(1)
         with run.connected(identity):
@@ -340,7 +348,7 @@ def test_a_wait_ends_although_a_signal_is_handled_after_its_deadline(tmp_path):
         rescue = threading.Timer(TIMEOUT / 2, link.send, [HELLO])
         rescue.start()
         interrupt.start()
-        event = run.hub.receive(0.2)
+        event = run.server.receive(0.2)
         rescue.cancel()
         interrupt.join()
     signal.signal(signal.SIGUSR1, former)

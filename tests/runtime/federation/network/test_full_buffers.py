@@ -12,7 +12,7 @@ from benchmarks.common.breaking_link import BreakingLink
 from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.base.system.background import run_in_background
 from diamond.runtime.federation.network import frames, sockets
-from tests.helpers.hubs import TIMEOUT, serving
+from tests.helpers.site_servers import TIMEOUT, serving
 
 # Linux lets a send buffer grow to 4 MiB.
 LARGE = RawMessage({"kind": "large"}, [np.arange(1_000_003)])
@@ -29,7 +29,7 @@ def line(tmp_path, monkeypatch):
     monkeypatch.setattr(frames, "MIN_FRAME_BYTES", frames.MAX_FRAME_BYTES)
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(serving(tmp_path, sites=1))
-        link = stack.enter_context(BreakingLink(run.hub.port))
+        link = stack.enter_context(BreakingLink(run.server.port))
         near, _ = stack.enter_context(run.connected(run.enroll(0, link.address)))
         old_threads = set(threading.enumerate())
         is_over = threading.Event()
@@ -37,7 +37,7 @@ def line(tmp_path, monkeypatch):
         link.watch = lambda _: (
             threading.current_thread() in old_threads and is_over.wait()
         )
-        yield SimpleNamespace(run=run, near=near, far=run.hub._latest[0])
+        yield SimpleNamespace(run=run, near=near, far=run.server._latest[0])
 
 
 def fill_buffer(stream):
@@ -67,8 +67,8 @@ def test_a_site_can_leave(line):
     line.far.end(EOFError())
 
 
-def test_a_hub_can_close(line):
+def test_a_server_can_close(line):
     fill_buffer(line.far)
     line.far.end(EOFError())
-    finish(line.run.hub.__exit__)
+    finish(line.run.server.__exit__)
     line.near._stream.end(EOFError())

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, needs_network]
 
 @contextlib.contextmanager
 def running(host, *arguments):
-    command = host.inside(sys.executable, "-m", "tests.helpers.echo_hub", *arguments)
+    command = host.inside(sys.executable, "-m", "tests.helpers.echo_server", *arguments)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 1}
     with subprocess.Popen(command, env=environment(), text=True, **pipes) as process:
         try:
@@ -31,8 +31,8 @@ def test_bytes_are_counted_and_only_a_long_cut_is_a_loss(tmp_path):
         center, edge = stack.enter_context(opened(hosts=2)).hosts
         edge.shape("2mbit", burst="4kb")
         line = stack.enter_context(relayed(edge, Line(0.1, drops_inbound=True)))
-        hub = stack.enter_context(running(center, "hub", tmp_path, "host0:7000"))
-        invitation = hub.stdout.readline()
+        server = stack.enter_context(running(center, "server", tmp_path, "host0:7000"))
+        invitation = server.stdout.readline()
         site = stack.enter_context(running(edge, "site", tmp_path, invitation))
 
         def count_bytes():
@@ -54,7 +54,7 @@ def test_bytes_are_counted_and_only_a_long_cut_is_a_loss(tmp_path):
         line.is_cut = True
         print(1, 2_000, file=site.stdin)
         assert site.stdout.readline().endswith("it did not respond for 30 s\n")
-        assert hub.stdout.readline() == "did not respond for 30 s\n"
+        assert server.stdout.readline() == "did not respond for 30 s\n"
 
 
 def test_a_path_that_drops_large_packets_is_named_and_the_advice_works(tmp_path):
@@ -62,8 +62,8 @@ def test_a_path_that_drops_large_packets_is_named_and_the_advice_works(tmp_path)
         center, edge = stack.enter_context(opened(hosts=2)).hosts
         center.imitate_home()
         stack.enter_context(relayed(edge, Line(max_inbound_bytes=1420)))
-        hub = stack.enter_context(running(center, "hub", tmp_path, "host0:7000"))
-        invitation = hub.stdout.readline()
+        server = stack.enter_context(running(center, "server", tmp_path, "host0:7000"))
+        invitation = server.stdout.readline()
         with running(edge, "site", tmp_path, invitation) as site:
             error = site.stdout.readline()
         assert "dropping large packets" in error

@@ -13,7 +13,7 @@ from diamond.runtime.base.console import gauge
 from diamond.runtime.federation.network import spool, transfers
 from diamond.runtime.federation.network.spool import Spool
 from diamond.runtime.federation.network.transfers import TransferError, Transfers
-from tests.helpers.hubs import allow
+from tests.helpers.site_servers import allow
 
 PIECE = 2**12
 

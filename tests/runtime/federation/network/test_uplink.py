@@ -15,7 +15,7 @@ from diamond.runtime.federation.network import frames, sockets, traffic, uplink
 from diamond.runtime.federation.network.sockets import PacketCounts, Socket
 from diamond.runtime.federation.network.stream import Stream
 from diamond.runtime.federation.network.uplink import LossMeter, Uplink
-from tests.helpers.hubs import allow, serving
+from tests.helpers.site_servers import allow, serving
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 
@@ -31,12 +31,14 @@ def test_both_ends_ask_for_bbr_on_their_own_sockets_only(tmp_path, monkeypatch):
     monkeypatch.setattr(socket.socket, "setsockopt", record)
     with (
         serving(tmp_path) as run,
-        socket.create_connection(("127.0.0.1", run.hub.port)) as foreign,
+        socket.create_connection(("127.0.0.1", run.server.port)) as foreign,
         run.connected(run.enroll(0)),
     ):
-        [(site_end, hub_end)] = [pair for pair in asked if pair[1][1] == run.hub.port]
+        [(site_end, server_end)] = [
+            pair for pair in asked if pair[1][1] == run.server.port
+        ]
         assert site_end[1] != foreign.getsockname()[1]
-        assert (hub_end, site_end) in asked
+        assert (server_end, site_end) in asked
 
 
 @needs_linux

@@ -45,7 +45,7 @@ class Group:
         study.grid = SiteGrid(num_replicas=2, num_stages=2)
         study.make_allowance().owes_activations = False
         gateway = MagicMock(record=Record(saved=[SAVED]), drop=self._drop)
-        gateway.hub = SimpleNamespace(
+        gateway.server = SimpleNamespace(
             get_absence=lambda connection: self.absences.get(connection, 0.0),
             list_sites=lambda: range(4),
             **dict.fromkeys(("hold", "count_queued", "is_stalled"), lambda *_: 0),

@@ -34,7 +34,7 @@ def open_watch(folder, recorded_steps):
     notes = []
     record = Record(saved=[CheckpointId(step, "a") for step in recorded_steps])
     gateway = mock.Mock(record=record, run_dir=folder, note=notes.append)
-    gateway.hub.list_sites.return_value = {0, 1, 2, 3}
+    gateway.server.list_sites.return_value = {0, 1, 2, 3}
     controller = RunController(
         TrainingSchedule(10, keep=Best()),
         evaluations={step: {"loss": float(step)} for step in (0, 2, 4, 6)},

@@ -36,7 +36,7 @@ from tests.runtime.federation.stages.test_copies import (
     CONTENT,
     SAVED,
     STAGE,
-    Hub,
+    FakeCoordinator,
     offer,
 )
 
@@ -103,7 +103,7 @@ def test_the_best_step_is_lost_only_if_the_sites_surely_lack_it(
     saved, is_lost, tmp_path
 ):
     watch, _ = open_watch(tmp_path, [2, 6])
-    watch._gateway.hub.list_sites.return_value = {0, 1, 2}  # Site 3 is revoked.
+    watch._gateway.server.list_sites.return_value = {0, 1, 2}  # Site 3 is revoked.
     watch.note_ready(SiteConnection(1, 1, saved=saved))
     for step in (1, 6):
         watch.note_saved(1, step)
@@ -120,33 +120,33 @@ def test_a_copy_from_beyond_a_rollback_is_not_recalled_as_the_best(tmp_path):
 
 
 @pytest.fixture
-def hub(tmp_path, monkeypatch):
+def coordinator(tmp_path, monkeypatch):
     """Has just asked the sites 2 and 3 for a copy of step 2."""
-    return Hub(tmp_path, monkeypatch)
+    return FakeCoordinator(tmp_path, monkeypatch)
 
 
-def list_requests(hub, site):
-    return [x for x in hub.sent[site] if isinstance(x, wire.RequestCheckpoint)]
+def list_requests(coordinator, site):
+    return [x for x in coordinator.sent[site] if isinstance(x, wire.RequestCheckpoint)]
 
 
-def complete_copy(hub):
+def complete_copy(coordinator):
     for site in (2, 3):
-        hub.upload(site, list_requests(hub, site)[-1].token)
-    hub.collector.close()
+        coordinator.upload(site, list_requests(coordinator, site)[-1].token)
+    coordinator.collector.close()
 
 
-def save_at_first_team(hub, text):
-    hub.record.saved = parse_ids(text)
-    for connection in hub.connections[:2]:
+def save_at_first_team(coordinator, text):
+    coordinator.record.saved = parse_ids(text)
+    for connection in coordinator.connections[:2]:
         connection.saved = parse_ids(text)
 
 
 @pytest.mark.parametrize(("copies", "kept"), [("1a", 1), ("3a", 2)])
-def test_the_best_copy_stays_until_a_better_one_is_here(copies, kept, hub):
-    hub.copy_store.copies = parse_ids(copies)
-    hub.record.saved = parse_ids("0a 2a")  # Here, a lower step is a better one.
-    complete_copy(hub)
-    assert hub.copy_store.checkpoints.best_step == kept
+def test_the_best_copy_stays_until_a_better_one_is_here(copies, kept, coordinator):
+    coordinator.copy_store.copies = parse_ids(copies)
+    coordinator.record.saved = parse_ids("0a 2a")  # Here, a lower step is a better one.
+    complete_copy(coordinator)
+    assert coordinator.copy_store.checkpoints.best_step == kept
 
 
 @pytest.mark.parametrize(
@@ -160,54 +160,60 @@ def test_the_best_copy_stays_until_a_better_one_is_here(copies, kept, hub):
         ("6a 9a", "2a", [], []),  # The final model follows anyway.
     ],
 )
-def test_the_next_copy_is_the_newest_or_the_best(saved, copies, models, asked, hub):
-    complete_copy(hub)
-    hub.copy_store.copies = parse_ids(copies)
-    hub.copy_store.model_steps = models
-    save_at_first_team(hub, saved)
-    hub.collector.tick()
-    assert [request.step for request in list_requests(hub, 1)] == asked
+def test_the_next_copy_is_the_newest_or_the_best(
+    saved, copies, models, asked, coordinator
+):
+    complete_copy(coordinator)
+    coordinator.copy_store.copies = parse_ids(copies)
+    coordinator.copy_store.model_steps = models
+    save_at_first_team(coordinator, saved)
+    coordinator.collector.tick()
+    assert [request.step for request in list_requests(coordinator, 1)] == asked
 
 
-def test_a_broken_copy_waits_for_its_team_until_the_others_have_saved(hub):
-    save_at_first_team(hub, "4a")
-    hub.connections[3].dropped_for = "was stopped"
-    hub.collector.tick()
-    assert isinstance(hub.sent[2][-1], wire.Cancel)
-    assert not hub.sent[1]
-    save_at_first_team(hub, "6a")
-    hub.collector.tick()
-    assert [(x.step, x.start) for x in list_requests(hub, 1)] == [(6, 0)]
+def test_a_broken_copy_waits_for_its_team_until_the_others_have_saved(coordinator):
+    save_at_first_team(coordinator, "4a")
+    coordinator.connections[3].dropped_for = "was stopped"
+    coordinator.collector.tick()
+    assert isinstance(coordinator.sent[2][-1], wire.Cancel)
+    assert not coordinator.sent[1]
+    save_at_first_team(coordinator, "6a")
+    coordinator.collector.tick()
+    assert [(x.step, x.start) for x in list_requests(coordinator, 1)] == [(6, 0)]
 
 
-def test_no_bytes_of_one_copy_go_into_another(hub, tmp_path):
-    hub.upload(3, hub.sent[3][0].token, CONTENT[:9])
+def test_no_bytes_of_one_copy_go_into_another(coordinator, tmp_path):
+    coordinator.upload(3, coordinator.sent[3][0].token, CONTENT[:9])
     assert PartialCopy(tmp_path, cut=["", "1"]).checkpoint == SAVED
     assert PartialCopy(tmp_path, cut=["", "2"]).checkpoint is None
-    hub.connections[3].dropped_for = "was stopped"
-    hub.collector.tick()
-    save_at_first_team(hub, "4a")
-    hub.collector.tick()
-    assert [request.start for request in list_requests(hub, 1)] == [0]
+    coordinator.connections[3].dropped_for = "was stopped"
+    coordinator.collector.tick()
+    save_at_first_team(coordinator, "4a")
+    coordinator.collector.tick()
+    assert [request.start for request in list_requests(coordinator, 1)] == [0]
 
 
 @pytest.mark.parametrize("lacks_consent", [False, True])
-def test_a_site_that_declines_is_not_asked_for_the_same_again(lacks_consent, hub):
-    cancel = wire.Cancel(hub.sent[3][0].token, lacks_consent=lacks_consent)
-    hub.collector.receive(hub.connections[3], cancel)
-    hub.collector.tick()
-    hub.record.saved = hub.connections[2].saved = hub.connections[3].saved = parse_ids(
-        "4a"
+def test_a_site_that_declines_is_not_asked_for_the_same_again(
+    lacks_consent, coordinator
+):
+    cancel = wire.Cancel(coordinator.sent[3][0].token, lacks_consent=lacks_consent)
+    coordinator.collector.receive(coordinator.connections[3], cancel)
+    coordinator.collector.tick()
+    coordinator.record.saved = coordinator.connections[
+        2
+    ].saved = coordinator.connections[3].saved = parse_ids("4a")
+    coordinator.collector.tick()
+    assert [x.step for x in list_requests(coordinator, 3)] == (
+        [2] if lacks_consent else [2, 4]
     )
-    hub.collector.tick()
-    assert [x.step for x in list_requests(hub, 3)] == ([2] if lacks_consent else [2, 4])
 
 
-def test_a_copy_that_cannot_be_stored_is_not_repeated(hub):
-    hub.copy_store.write.side_effect = OSError("full")
-    complete_copy(hub)
-    hub.collector.tick()
-    assert len(list_requests(hub, 3)) == 1
+def test_a_copy_that_cannot_be_stored_is_not_repeated(coordinator):
+    coordinator.copy_store.write.side_effect = OSError("full")
+    complete_copy(coordinator)
+    coordinator.collector.tick()
+    assert len(list_requests(coordinator, 3)) == 1
 
 
 @pytest.mark.parametrize(
@@ -215,42 +221,51 @@ def test_a_copy_that_cannot_be_stored_is_not_repeated(hub):
     [("1a 3a", 3, "1a 3a", False), ("1a 3a", 2, "1a", True), ("1a", 1, "1a", True)],
 )
 def test_a_rollback_voids_later_copies_and_one_under_way(
-    copies, start, left, deletes, hub
+    copies, start, left, deletes, coordinator
 ):
-    hub.copy_store.copies = parse_ids(copies)
-    hub.collector.discard_after(start)
-    assert hub.collector.list_copies() == parse_ids(left)
-    hub.collector.close()
-    assert hub.copy_store.discard_after.call_args_list == [mock.call(start)] * deletes
+    coordinator.copy_store.copies = parse_ids(copies)
+    coordinator.collector.discard_after(start)
+    assert coordinator.collector.list_copies() == parse_ids(left)
+    coordinator.collector.close()
+    assert (
+        coordinator.copy_store.discard_after.call_args_list
+        == [mock.call(start)] * deletes
+    )
 
 
-def test_a_silent_site_is_no_source(hub):
-    hub.collector._gateway.hub.get_absence = lambda number: float(number == 3)
-    assert hub.collector.supply(hub.connections[0], SAVED)
-    assert not hub.collector.supply(hub.connections[1], SAVED)
+def test_a_silent_site_is_no_source(coordinator):
+    coordinator.collector._gateway.server.get_absence = lambda number: float(
+        number == 3
+    )
+    assert coordinator.collector.supply(coordinator.connections[0], SAVED)
+    assert not coordinator.collector.supply(coordinator.connections[1], SAVED)
 
 
-def test_a_download_is_given_up_only_once_it_is_unwanted(hub, monkeypatch):
+def test_a_download_is_given_up_only_once_it_is_unwanted(coordinator, monkeypatch):
     clock = mock.Mock(monotonic=lambda: 1000)
     monkeypatch.setattr(collector, "time", clock)
-    hub.collector.supply(hub.connections[1], SAVED)
-    cancel = wire.Cancel(hub.sent[3][-1].token)
-    hub.collector.tick()
-    assert cancel not in hub.sent[3]
+    coordinator.collector.supply(coordinator.connections[1], SAVED)
+    cancel = wire.Cancel(coordinator.sent[3][-1].token)
+    coordinator.collector.tick()
+    assert cancel not in coordinator.sent[3]
     clock.monotonic = lambda: 1001 + collector.UNWANTED_SECONDS
-    hub.collector.tick()
-    assert cancel in hub.sent[3]
+    coordinator.collector.tick()
+    assert cancel in coordinator.sent[3]
 
 
-def test_only_a_whole_upload_serves_a_second_site(hub):
-    hub.collector.supply(hub.connections[1], SAVED)
-    hub.upload(3, hub.sent[3][-1].token, CONTENT[:9])
-    hub.collector.supply(hub.connections[1], SAVED)
-    accept = wire.AcceptCheckpoint(hub.sent[1][0].token, 500)
-    hub.collector.receive(hub.connections[1], accept)
-    hub.collector.supply(hub.connections[1], SAVED)
-    hub.collector.supply(SiteConnection(9, 1, saved=[]), SAVED)
-    assert [request.start for request in list_requests(hub, 3)[1:]] == [0, 500, 0]
+def test_only_a_whole_upload_serves_a_second_site(coordinator):
+    coordinator.collector.supply(coordinator.connections[1], SAVED)
+    coordinator.upload(3, coordinator.sent[3][-1].token, CONTENT[:9])
+    coordinator.collector.supply(coordinator.connections[1], SAVED)
+    accept = wire.AcceptCheckpoint(coordinator.sent[1][0].token, 500)
+    coordinator.collector.receive(coordinator.connections[1], accept)
+    coordinator.collector.supply(coordinator.connections[1], SAVED)
+    coordinator.collector.supply(SiteConnection(9, 1, saved=[]), SAVED)
+    assert [request.start for request in list_requests(coordinator, 3)[1:]] == [
+        0,
+        500,
+        0,
+    ]
 
 
 @pytest.fixture

@@ -253,7 +253,7 @@ def test_a_site_sends_an_intact_step_even_if_it_is_deleted(
         )
 
 
-class Hub:
+class FakeCoordinator:
     """A `CopyCollector` of two teams, of which only the second has the checkpoint."""
 
     def __init__(self, folder, monkeypatch, problem=None, copy_every=0):
@@ -277,7 +277,7 @@ class Hub:
             drop=lambda connection, reason: setattr(connection, "dropped_for", reason),
             note=self.notes.append,
         )
-        gateway.hub.get_absence.return_value = 0.0
+        gateway.server.get_absence.return_value = 0.0
         study = SimpleNamespace(num_stages=2, num_steps=9, readers=[0], meta={})
         study.grid = SiteGrid(num_replicas=2, num_stages=2)
         study.session, self.record = mock.Mock(), gateway.record
@@ -295,17 +295,17 @@ class Hub:
 
 @pytest.mark.parametrize("fault", [None, "stale", "long", "partial", "void"])
 def test_a_copy_is_made_only_of_what_was_asked_for(fault, tmp_path, monkeypatch):
-    hub = Hub(tmp_path, monkeypatch)
-    [], [], [first], [second] = hub.sent
-    hub.upload(2, first.token)
-    hub.collector.discard_after(1 if fault == "void" else 2)
+    coordinator = FakeCoordinator(tmp_path, monkeypatch)
+    [], [], [first], [second] = coordinator.sent
+    coordinator.upload(2, first.token)
+    coordinator.collector.discard_after(1 if fault == "void" else 2)
     rest = {
         "long": [np.tile(CONTENT, 2)],
         "partial": [CONTENT[:-52], ["rules/site.0/anchor"]],
     }
-    hub.upload(1 if fault == "stale" else 3, second.token, *rest.get(fault, ()))
-    hub.collector.close()
-    assert hub.copy_store.write.called == (fault is None)
+    coordinator.upload(1 if fault == "stale" else 3, second.token, *rest.get(fault, ()))
+    coordinator.collector.close()
+    assert coordinator.copy_store.write.called == (fault is None)
 
 
 @pytest.mark.parametrize(
@@ -321,32 +321,32 @@ def test_a_stored_copy_puts_off_the_next_except_at_a_stop(
     seconds, purpose, error, is_asked, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(collector, "time", clock := mock.Mock(monotonic=lambda: 0))
-    hub = Hub(tmp_path, monkeypatch, copy_every=60)
-    hub.copy_store.write.side_effect = error
+    coordinator = FakeCoordinator(tmp_path, monkeypatch, copy_every=60)
+    coordinator.copy_store.write.side_effect = error
     for site in (2, 3):
-        hub.upload(site, hub.sent[site][0].token)
-    hub.collector.close()
-    hub.record.saved = hub.connections[0].saved = hub.connections[1].saved = [
-        CheckpointId(4, "a")
-    ]
+        coordinator.upload(site, coordinator.sent[site][0].token)
+    coordinator.collector.close()
+    coordinator.record.saved = coordinator.connections[
+        0
+    ].saved = coordinator.connections[1].saved = [CheckpointId(4, "a")]
     clock.monotonic = lambda: seconds
-    hub.collector.tick(purpose)
-    assert bool(hub.sent[0]) == is_asked
+    coordinator.collector.tick(purpose)
+    assert bool(coordinator.sent[0]) == is_asked
 
 
 @pytest.mark.parametrize(("changed_at", "is_asked"), [(3, True), (4, False)])
 def test_no_step_from_before_a_change_is_copied(
     changed_at, is_asked, tmp_path, monkeypatch
 ):
-    hub = Hub(tmp_path, monkeypatch)
-    hub.collector.discard_after(0)
-    hub.collector.close()
-    hub.record.former = [FormerSettings(changed_at, {})]
-    hub.record.saved = hub.connections[0].saved = hub.connections[1].saved = [
-        CheckpointId(4, "a")
-    ]
-    hub.collector.tick()
-    assert bool(hub.sent[0]) == is_asked
+    coordinator = FakeCoordinator(tmp_path, monkeypatch)
+    coordinator.collector.discard_after(0)
+    coordinator.collector.close()
+    coordinator.record.former = [FormerSettings(changed_at, {})]
+    coordinator.record.saved = coordinator.connections[
+        0
+    ].saved = coordinator.connections[1].saved = [CheckpointId(4, "a")]
+    coordinator.collector.tick()
+    assert bool(coordinator.sent[0]) == is_asked
 
 
 def test_a_site_that_was_not_asked_can_send_no_transfer():
@@ -357,50 +357,51 @@ def test_a_site_that_was_not_asked_can_send_no_transfer():
 
 
 def test_a_waiting_site_goes_before_the_copy(tmp_path, monkeypatch):
-    hub = Hub(tmp_path, monkeypatch)
-    assert hub.collector.supply(hub.connections[1], SAVED)
-    copy, stage = hub.sent[3]
+    coordinator = FakeCoordinator(tmp_path, monkeypatch)
+    assert coordinator.collector.supply(coordinator.connections[1], SAVED)
+    copy, stage = coordinator.sent[3]
     for request in (copy, stage):
-        hub.upload(3, request.token, CONTENT[:9])
-    assert hub.sent[3][2:] == [wire.Ack(stage.token)]
+        coordinator.upload(3, request.token, CONTENT[:9])
+    assert coordinator.sent[3][2:] == [wire.Ack(stage.token)]
     # The first bytes go on before the others have come.
-    assert hub.collector.supply(hub.connections[1], SAVED)
-    hub.collector.receive(
-        hub.connections[1], wire.AcceptCheckpoint(hub.sent[1][0].token, 0)
+    assert coordinator.collector.supply(coordinator.connections[1], SAVED)
+    coordinator.collector.receive(
+        coordinator.connections[1],
+        wire.AcceptCheckpoint(coordinator.sent[1][0].token, 0),
     )
-    assert hub.collector.supply(hub.connections[1], SAVED)
-    assert [x.num_bytes for x in hub.sent[1]] == [0, 9]
-    hub.connections[3].dropped_for = "was revoked"
-    assert not hub.collector.supply(hub.connections[1], SAVED)
+    assert coordinator.collector.supply(coordinator.connections[1], SAVED)
+    assert [x.num_bytes for x in coordinator.sent[1]] == [0, 9]
+    coordinator.connections[3].dropped_for = "was revoked"
+    assert not coordinator.collector.supply(coordinator.connections[1], SAVED)
 
 
-def relay(hub, site, stop=None, fingerprint="f"):
+def relay(coordinator, site, stop=None, fingerprint="f"):
     """Lets site 3 supply site 1, and returns the number of bytes on each link."""
     uploaded = downloaded = 0
     positions = {}
     for _ in range(100):
-        assert hub.collector.supply(hub.connections[1], SAVED)
-        while hub.sent[3]:
-            match hub.sent[3].pop(0):
+        assert coordinator.collector.supply(coordinator.connections[1], SAVED)
+        while coordinator.sent[3]:
+            match coordinator.sent[3].pop(0):
                 case wire.RequestCheckpoint(token, purpose=wire.STAGE, start=start):
                     positions[token] = start
                     packed = wire.AnnounceCheckpoint(token, [], 0, fingerprint)
-                    hub.collector.receive(hub.connections[3], packed)
+                    coordinator.collector.receive(coordinator.connections[3], packed)
                 case wire.Cancel(token):
                     del positions[token]
         for token, start in positions.items():
             if (piece := CONTENT[:stop][start : start + 501]).size:
-                hub.collector.receive(
-                    hub.connections[3], wire.CheckpointPiece(token, [piece])
+                coordinator.collector.receive(
+                    coordinator.connections[3], wire.CheckpointPiece(token, [piece])
                 )
                 positions[token] += piece.size
                 uploaded += piece.size
-        while hub.sent[1]:
-            downloaded += hub.sent[1][0].num_bytes
-            site.hear(hub.sent[1].pop(0))
+        while coordinator.sent[1]:
+            downloaded += coordinator.sent[1][0].num_bytes
+            site.hear(coordinator.sent[1].pop(0))
         while not site.sent.empty():
-            hub.collector.receive(hub.connections[1], site.sent.get())
-    assert not any(connection.dropped_for for connection in hub.connections)
+            coordinator.collector.receive(coordinator.connections[1], site.sent.get())
+    assert not any(connection.dropped_for for connection in coordinator.connections)
     return uploaded, downloaded
 
 
@@ -415,7 +416,7 @@ def relay(hub, site, stop=None, fingerprint="f"):
 )
 def test_a_download_goes_on_after_a_restart(fault, num_bytes, tmp_path, monkeypatch):
     relay(
-        Hub(tmp_path, monkeypatch),
+        FakeCoordinator(tmp_path, monkeypatch),
         Site(tmp_path, monkeypatch),
         stop=9001,
         fingerprint="other" if fault == "stale" else "f",
@@ -424,7 +425,7 @@ def test_a_download_goes_on_after_a_restart(fault, num_bytes, tmp_path, monkeypa
     if fault:
         file.write_bytes(bytes(CONTENT.size + 1 if fault == "too long" else 9001))
     site = Site(tmp_path, monkeypatch)
-    uploaded, downloaded = relay(Hub(tmp_path, monkeypatch), site)
+    uploaded, downloaded = relay(FakeCoordinator(tmp_path, monkeypatch), site)
     assert downloaded == num_bytes
     # Three pieces leave the supplying site before it is told where to go on.
     assert uploaded <= num_bytes + 3 * 501
@@ -437,10 +438,10 @@ def test_a_whole_download_outlasts_a_kill_while_it_is_saved(tmp_path, monkeypatc
     site.store.adopt.side_effect = KilledError
     with pytest.raises(KilledError):
         site.hear(*offer())
-    hub = Hub(tmp_path, monkeypatch)
-    _, downloaded = relay(hub, Site(tmp_path, monkeypatch))
+    coordinator = FakeCoordinator(tmp_path, monkeypatch)
+    _, downloaded = relay(coordinator, Site(tmp_path, monkeypatch))
     assert downloaded == 0
-    assert SAVED in hub.connections[1].saved
+    assert SAVED in coordinator.connections[1].saved
 
 
 def test_a_start_deletes_a_download_that_is_no_longer_needed(tmp_path, monkeypatch):
@@ -461,20 +462,20 @@ def test_checkpoints_of_one_name_have_their_own_fingerprints(tmp_path):
 
 
 def test_a_full_disk_costs_only_the_copies(tmp_path, monkeypatch):
-    hub = Hub(tmp_path, monkeypatch, problem="too little space")
-    assert not any(hub.sent)
-    assert ["final model" in x for x in hub.notes] == [True, False]
+    coordinator = FakeCoordinator(tmp_path, monkeypatch, problem="too little space")
+    assert not any(coordinator.sent)
+    assert ["final model" in x for x in coordinator.notes] == [True, False]
 
 
 @pytest.mark.parametrize(("start", "num_kept"), [(2, 9), (1, 0)])
 def test_a_copy_goes_on_after_a_restart(start, num_kept, tmp_path, monkeypatch):
-    hub = Hub(tmp_path, monkeypatch)
-    hub.upload(3, hub.sent[3][0].token, CONTENT[:9])
-    hub.connections[2].dropped_for = "was stopped"
-    hub.collector.tick()
-    hub.collector.discard_after(start)
-    hub.collector.close()
-    assert Hub(tmp_path, monkeypatch).sent[3][0].start == num_kept
+    coordinator = FakeCoordinator(tmp_path, monkeypatch)
+    coordinator.upload(3, coordinator.sent[3][0].token, CONTENT[:9])
+    coordinator.connections[2].dropped_for = "was stopped"
+    coordinator.collector.tick()
+    coordinator.collector.discard_after(start)
+    coordinator.collector.close()
+    assert FakeCoordinator(tmp_path, monkeypatch).sent[3][0].start == num_kept
 
 
 def test_another_cut_discards_no_step_unasked(tmp_path, monkeypatch):

@@ -19,8 +19,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.stages.introductions import Introductions
 from diamond.runtime.federation.disclosure.stages import DIRECT
 from diamond.runtime.federation.messages import protocol
-from diamond.runtime.federation.network import peers
-from diamond.runtime.federation.network import server as hub
+from diamond.runtime.federation.network import peers, server
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import ForeignServerError, RefusedError
 from diamond.runtime.federation.network.peer_info import PeerInfo
@@ -41,7 +40,7 @@ from diamond.runtime.federation.state.record import SiteFile
 from diamond.runtime.tools.monitoring import group
 from diamond.runtime.tools.monitoring.group_text import format_group
 from tests.cli.conftest import call as call
-from tests.helpers import hubs
+from tests.helpers import site_servers
 from tests.helpers.gateways import make_gateway
 from tests.helpers.stages import write_scheme
 
@@ -66,7 +65,7 @@ class Site:
         self.folder = served.folder / f"site{number}"
         self.notes, self.mail = [], []
         self.uplink = Uplink()
-        connection = Connection(self.identity, hubs.TIMEOUT, hubs.allow)
+        connection = Connection(self.identity, site_servers.TIMEOUT, site_servers.allow)
         self.meter = meter.Meter(SiteFile(), self.folder)
         audit = AuditLog(self.folder, served.address, stack)
         self.link = meter.MeteredLink(
@@ -75,7 +74,7 @@ class Site:
         state = SimpleNamespace(
             identity=self.identity,
             uplink=self.uplink,
-            options=SimpleNamespace(port=port, timeout=hubs.TIMEOUT),
+            options=SimpleNamespace(port=port, timeout=site_servers.TIMEOUT),
             progress=SimpleNamespace(note=self.notes.append),
             dialog=SimpleNamespace(optional=[DIRECT] * agrees),
         )
@@ -98,11 +97,11 @@ class Chain:
     def __init__(self, folder, ports, stack, refusers=()):
         scheme = load_text(write_scheme(folder, layers=3, mesh="stage = 3"))[0]
 
-        def make_hub(check, spool):
-            self.served = stack.enter_context(hubs.serving(folder, check=check))
-            return self.served.hub
+        def make_server(check, spool):
+            self.served = stack.enter_context(site_servers.serving(folder, check=check))
+            return self.served.server
 
-        self.gateway = make_gateway(scheme, folder / "run", 3, make_hub=make_hub)
+        self.gateway = make_gateway(scheme, folder / "run", 3, make_server=make_server)
         self.introductions = Introductions(STUDY, self.gateway, patience=0.0)
         self.relayed = []
         self.allowances = [Allowance(TIMETABLE, x, None, 1) for x in range(3)]
@@ -131,7 +130,7 @@ class Chain:
         self.wait(lambda: all(train in x.mail for x in self.sites))
 
     def wait(self, is_done):
-        deadline = time.monotonic() + hubs.TIMEOUT
+        deadline = time.monotonic() + site_servers.TIMEOUT
         while not is_done():
             assert time.monotonic() < deadline
             _, message = self.gateway.receive(0.002) or (None, None)
@@ -155,7 +154,7 @@ class Chain:
 
 
 def make_port():
-    return peers.choose_port(f"127.0.0.1:{hubs.find_closed_port()}", None)
+    return peers.choose_port(f"127.0.0.1:{site_servers.find_closed_port()}", None)
 
 
 @pytest.fixture
@@ -165,7 +164,7 @@ def open_chain(tmp_path, monkeypatch):
     monkeypatch.setattr(routes, "WATCH_SECONDS", 0.01)
     monkeypatch.setattr(peers, "MIN_PAUSE_SECONDS", 0.01)
     monkeypatch.setattr(peers, "MAX_PAUSE_SECONDS", 0.05)
-    monkeypatch.setattr(hub, "REVOCATION_SECONDS", 0.05)
+    monkeypatch.setattr(server, "REVOCATION_SECONDS", 0.05)
     with contextlib.ExitStack() as stack:
         yield lambda ports, **more: Chain(tmp_path, ports, stack, **more)
 
@@ -204,8 +203,8 @@ def test_dialed_and_accepted_routes_count_against_the_upload_limit(open_chain):
 def test_a_silent_link_loses_no_message_and_is_dialed_again(silent, open_chain):
     ports, is_cut = {0: make_port(), 2: make_port()}, threading.Event()
     target = int(ports[silent].listen.split(":")[1])
-    with hubs.listening(
-        lambda client: hubs.forward(
+    with site_servers.listening(
+        lambda client: site_servers.forward(
             client, target, lambda x: not (x and is_cut.is_set())
         )
     ) as address:
@@ -220,10 +219,10 @@ def test_a_silent_link_loses_no_message_and_is_dialed_again(silent, open_chain):
         middle.peers.timeout = 1.0  # A dial during the cut gives up after this time.
         while not all(x.ending for x in streams):
             for stream in streams:
-                stream._count_tick(hubs.TIMEOUT)
+                stream._count_tick(site_servers.TIMEOUT)
         chain.wait(lambda: len(last.values) == 2)
         assert chain.relayed and "fallen silent" in str(middle.notes)
-        middle.peers.timeout = hubs.TIMEOUT
+        middle.peers.timeout = site_servers.TIMEOUT
         is_cut.clear()
         chain.wait(lambda: middle.peers.find(silent))
         first.routes.send(make_message(BATCH, 2))
@@ -266,11 +265,18 @@ def test_only_a_present_neighbor_is_admitted(is_replaced, open_chain, tmp_path):
 
     def dial(identity, name=peer.name):
         wanted = replace(identity, address=peer.address, server=name)
-        Connection(replace(wanted, root=first.identity.root), hubs.TIMEOUT, hubs.allow)
+        Connection(
+            replace(wanted, root=first.identity.root),
+            site_servers.TIMEOUT,
+            site_servers.allow,
+        )
 
     with pytest.raises(RefusedError, match="no present neighbor"):
         dial(last.identity)
-    with hubs.serving(tmp_path / "other") as other, pytest.raises(ConnectionError):
+    with (
+        site_servers.serving(tmp_path / "other") as other,
+        pytest.raises(ConnectionError),
+    ):
         dial(other.enroll(1))
     # A site can pass neither for another site nor for the coordinator.
     for name in (middle.peers.peer_infos[2].name, first.identity.server):
@@ -311,7 +317,7 @@ def test_a_message_waits_for_its_instruction_but_a_flood_is_refused(open_chain):
 def test_only_a_moving_route_shows_as_progress_at_the_coordinator(
     open_chain, monkeypatch
 ):
-    monkeypatch.setattr(routes, "WATCH_SECONDS", 10 * hubs.TIMEOUT)
+    monkeypatch.setattr(routes, "WATCH_SECONDS", 10 * site_servers.TIMEOUT)
     chain = open_chain({1: make_port()})
     first = chain.sites[0]
     chain.wait(lambda: first.peers.find(1))
@@ -319,7 +325,7 @@ def test_only_a_moving_route_shows_as_progress_at_the_coordinator(
     chain.wait(lambda: chain.connections[0].rates)
     first.routes._report()
     assert summarize_audit(first.folder)["sent"]["routes"]["messages"] == 1
-    stream = chain.served.hub._latest[0]
+    stream = chain.served.server._latest[0]
     before = stream.moved_at
     # Only the beginning of a message arrives.
     header, _ = encode_message(make_message(BACK, serials=(0,)))
@@ -329,8 +335,10 @@ def test_only_a_moving_route_shows_as_progress_at_the_coordinator(
 
 
 def test_a_later_instruction_has_only_its_news(open_chain, monkeypatch):
-    chain, sent, send = open_chain({1: make_port()}), [], hub.Hub.send
-    monkeypatch.setattr(hub.Hub, "send", lambda *x: sent.append(x[2]) or send(*x))
+    chain, sent, send = open_chain({1: make_port()}), [], server.SiteServer.send
+    monkeypatch.setattr(
+        server.SiteServer, "send", lambda *x: sent.append(x[2]) or send(*x)
+    )
     chain.instruct(step=1, best_step=1)
     chain.instruct(step=2)
     assert sent[-1] == protocol.InstructionDelta({"step": 2, "best_step": None})
@@ -402,14 +410,14 @@ def test_join_has_a_port_only_if_it_is_asked_to(call, tmp_path, monkeypatch):
     ports, local = [], make_port().listen
     monkeypatch.setattr(join, "join_run", stop)
     monkeypatch.setattr(compilation_cache, "keep_compiled", lambda *_: MagicMock())
-    monkeypatch.setattr(join_command, "_claim_memory", hubs.allow)
+    monkeypatch.setattr(join_command, "_claim_memory", site_servers.allow)
     authority = Authority.create(tmp_path, name="study", num_sites=2, address=local)
     command = "join", authority.invite(1), "--out", tmp_path / "site"
     call(*command)
     call(*command, "--listen", local)
     call(*command, "--listen", local, "--address", "a.example:70")
     assert "needs --listen" in call(*command, "--address", local)[2]
-    with hubs.listening(hubs.allow) as taken:
+    with site_servers.listening(site_servers.allow) as taken:
         assert "choose another port" in call(*command, "--listen", taken)[2]
     call(*command, "--relay-only")
     assert "omit one" in call(*command, "--listen", local, "--relay-only")[2]

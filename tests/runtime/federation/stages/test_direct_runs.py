@@ -14,8 +14,8 @@ from diamond.runtime.federation.site.audit import summarize_audit
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.site.stages import routes
 from diamond.runtime.inference.trained_run import read_run
-from tests.helpers.hubs import find_closed_port
 from tests.helpers.islands import fp64 as fp64
+from tests.helpers.site_servers import find_closed_port
 from tests.helpers.stages import TEXT, write_scheme
 from tests.helpers.studies import PATIENCE, Consortium, kill
 from tests.runtime.federation.stages.test_served_stages import (

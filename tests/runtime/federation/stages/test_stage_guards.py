@@ -373,7 +373,7 @@ class Coordinator:
             saved_work=SavedWork(
                 self.record, mock.MagicMock(), accepted=mock.Mock(), note=print
             ),
-            hub=SimpleNamespace(
+            server=SimpleNamespace(
                 hold=lambda connection: None,
                 get_absence=lambda connection: 0.0,
                 count_queued=lambda connection: self.num_queued,

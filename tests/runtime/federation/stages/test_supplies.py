@@ -19,7 +19,9 @@ from diamond.runtime.federation.copies import protocol as wire
 from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.state.record import Record
 from tests.helpers.checkpoint_ids import parse_ids
-from tests.runtime.federation.stages.test_checkpoint_choices import hub as hub
+from tests.runtime.federation.stages.test_checkpoint_choices import (
+    coordinator as coordinator,
+)
 from tests.runtime.federation.stages.test_checkpoint_choices import list_requests
 from tests.runtime.federation.stages.test_copies import (
     ARRAYS,
@@ -76,53 +78,61 @@ def test_exchanges_go_on_from_a_copy_only_under_the_same_cut(tmp_path, monkeypat
         (OSError("full"), False, RunError),
     ],
 )
-def test_another_site_stands_in_only_for_a_useless_copy(error, is_needed, raised, hub):
-    hub.copy_store.copies = [SAVED]
-    hub.copy_store.pack.side_effect = error
-    hub.collector.supply(hub.connections[1], SAVED, is_needed=is_needed)
-    collector.wait(hub.collector._jobs)
+def test_another_site_stands_in_only_for_a_useless_copy(
+    error, is_needed, raised, coordinator
+):
+    coordinator.copy_store.copies = [SAVED]
+    coordinator.copy_store.pack.side_effect = error
+    coordinator.collector.supply(coordinator.connections[1], SAVED, is_needed=is_needed)
+    collector.wait(coordinator.collector._jobs)
     if raised:
         with pytest.raises(raised):
-            hub.collector.tick()
+            coordinator.collector.tick()
         return
-    assert hub.collector.supply(hub.connections[1], SAVED, is_needed=is_needed)
-    assert list_requests(hub, 3)[-1].purpose == wire.STAGE
-    assert hub.collector.list_copies() == []
+    assert coordinator.collector.supply(
+        coordinator.connections[1], SAVED, is_needed=is_needed
+    )
+    assert list_requests(coordinator, 3)[-1].purpose == wire.STAGE
+    assert coordinator.collector.list_copies() == []
 
 
-def test_a_source_that_fails_does_not_condemn_the_copy(hub):
-    hub.collector.supply(hub.connections[1], SAVED)
-    hub.collector.receive(hub.connections[3], wire.Cancel(hub.sent[3][-1].token))
-    assert not hub.collector.supply(hub.connections[1], SAVED)
-    hub.copy_store.copies = [SAVED]
-    assert hub.collector.list_copies() == [SAVED]
+def test_a_source_that_fails_does_not_condemn_the_copy(coordinator):
+    coordinator.collector.supply(coordinator.connections[1], SAVED)
+    coordinator.collector.receive(
+        coordinator.connections[3], wire.Cancel(coordinator.sent[3][-1].token)
+    )
+    assert not coordinator.collector.supply(coordinator.connections[1], SAVED)
+    coordinator.copy_store.copies = [SAVED]
+    assert coordinator.collector.list_copies() == [SAVED]
 
 
 @pytest.mark.parametrize("is_whole", [False, True])
-def test_a_whole_upload_outlives_its_site(is_whole, hub):
-    hub.collector.supply(hub.connections[1], SAVED)
-    hub.upload(3, hub.sent[3][-1].token, CONTENT if is_whole else CONTENT[:9])
-    hub.connections[3].dropped_for = "was killed"
-    assert hub.collector.supply(hub.connections[1], SAVED) == is_whole
+def test_a_whole_upload_outlives_its_site(is_whole, coordinator):
+    coordinator.collector.supply(coordinator.connections[1], SAVED)
+    coordinator.upload(
+        3, coordinator.sent[3][-1].token, CONTENT if is_whole else CONTENT[:9]
+    )
+    coordinator.connections[3].dropped_for = "was killed"
+    assert coordinator.collector.supply(coordinator.connections[1], SAVED) == is_whole
 
 
-def test_a_download_begins_anew_if_another_step_is_needed(hub):
-    hub.connections[3].saved = parse_ids("2a 4a")
+def test_a_download_begins_anew_if_another_step_is_needed(coordinator):
+    coordinator.connections[3].saved = parse_ids("2a 4a")
     for checkpoint in parse_ids("2a 2a 4a"):
-        hub.collector.supply(hub.connections[1], checkpoint)
-    assert [request.step for request in list_requests(hub, 3)[1:]] == [2, 4]
+        coordinator.collector.supply(coordinator.connections[1], checkpoint)
+    assert [request.step for request in list_requests(coordinator, 3)[1:]] == [2, 4]
 
 
-def test_a_stop_does_not_wait_for_the_copy_of_a_silent_site(hub):
+def test_a_stop_does_not_wait_for_the_copy_of_a_silent_site(coordinator):
     def fall_silent(timeout):
-        assert not gateway.hub.get_absence(3)
-        gateway.hub.get_absence = lambda number: float(number == 3)
+        assert not gateway.server.get_absence(3)
+        gateway.server.get_absence = lambda number: float(number == 3)
 
-    gateway = hub.collector._gateway
+    gateway = coordinator.collector._gateway
     gateway.receive = fall_silent
-    hub.collector.complete(should_stop=bool)
-    assert list_requests(hub, 3)[-1].purpose == wire.LAST_COPY
-    assert "step 2 is not copied" in hub.notes[-1]
+    coordinator.collector.complete(should_stop=bool)
+    assert list_requests(coordinator, 3)[-1].purpose == wire.LAST_COPY
+    assert "step 2 is not copied" in coordinator.notes[-1]
 
 
 def test_a_download_spares_the_best_step_and_tells_what_it_displaced(tmp_path):
@@ -169,9 +179,9 @@ def test_a_pin_of_another_history_or_cut_is_replaced(tmp_path):
         own.discard(2)
 
 
-def test_an_upload_that_meets_a_full_disk_fails_without_blame(hub, monkeypatch):
-    hub.collector.supply(hub.connections[1], SAVED)
+def test_an_upload_that_meets_a_full_disk_fails_without_blame(coordinator, monkeypatch):
+    coordinator.collector.supply(coordinator.connections[1], SAVED)
     monkeypatch.setattr(packing.PackedFile, "append", mock.Mock(side_effect=OSError))
-    hub.upload(3, hub.sent[3][-1].token)
-    assert not hub.collector.supply(hub.connections[1], SAVED)
-    assert not hub.connections[3].dropped_for
+    coordinator.upload(3, coordinator.sent[3][-1].token)
+    assert not coordinator.collector.supply(coordinator.connections[1], SAVED)
+    assert not coordinator.connections[3].dropped_for

@@ -71,7 +71,7 @@ def test_all_go_back_only_if_no_training_stage_makes_progress(
 ):
     group.kill(2)
     gateway = group.transport._gateway
-    gateway.hub.is_stalled = lambda number, since, patience: (
+    gateway.server.is_stalled = lambda number, since, patience: (
         number in stalled and group.time > since + patience
     )
     group.time = 601
@@ -126,7 +126,7 @@ def test_a_team_trains_on_while_a_newcomer_fetches_the_best_step(
 ):
     stages = group.transport
     stages._gateway.run_dir = tmp_path
-    stages._gateway.hub.list_sites = lambda: {0, 1, 2, 3}
+    stages._gateway.server.list_sites = lambda: {0, 1, 2, 3}
     stages._record.saved = [BEST, SAVED]
     stages.best.find_checkpoint = lambda: BEST
     stages.copies.supply = supply = mock.Mock(return_value=True)

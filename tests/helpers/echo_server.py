@@ -1,6 +1,6 @@
 """Both ends of a connection as scripts, for hosts of a simulated network.
 
-`hub FOLDER ADDRESS` echoes every message. `site FOLDER INVITATION` reads lines of
+`server FOLDER ADDRESS` echoes every message. `site FOLDER INVITATION` reads lines of
 `COUNT BYTES`, has that many messages echoed in turn, and prints its `num_sent_bytes`.
 Both print why the connection has ended.
 """
@@ -13,16 +13,16 @@ import numpy as np
 from diamond.runtime.actors.messages import Message, RawMessage
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.federation.network.site import Connection, enroll
-from tests.helpers.hubs import allow, serving
+from tests.helpers.site_servers import allow, serving
 
 TIMEOUT = DEFAULT_HEARTBEAT_SECONDS
 
 
-def run_hub(folder, address):
+def run_server(folder, address):
     with serving(folder, address, timeout=TIMEOUT) as run:
         print(run.authority.invite(0), flush=True)
-        while isinstance((event := run.hub.receive(3600)).content, Message):
-            run.hub.send(event.connection, event.content)
+        while isinstance((event := run.server.receive(3600)).content, Message):
+            run.server.send(event.connection, event.content)
         print(event.content, flush=True)
 
 
@@ -39,6 +39,8 @@ def run_site(folder, invitation):
 
 if __name__ == "__main__":
     try:
-        {"hub": run_hub, "site": run_site}[sys.argv[1]](Path(sys.argv[2]), sys.argv[3])
+        {"server": run_server, "site": run_site}[sys.argv[1]](
+            Path(sys.argv[2]), sys.argv[3]
+        )
     except ConnectionError as error:
         print(error, flush=True)

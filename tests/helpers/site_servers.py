@@ -1,4 +1,4 @@
-"""A coordinator's hub on loopback, and sites that connect to it."""
+"""A coordinator's server on loopback, and sites that connect to it."""
 
 import contextlib
 import socket
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from diamond.runtime.actors.messages import RawMessage
 from diamond.runtime.federation.network.authority import Authority
-from diamond.runtime.federation.network.server import Hub
+from diamond.runtime.federation.network.server import SiteServer
 from diamond.runtime.federation.network.site import Connection, enroll
 
 TIMEOUT = 60.0  # Only a failing test waits for it.
@@ -24,25 +24,25 @@ def allow(*_):
 class Served:
     folder: Path
     authority: Authority
-    hub: Hub
+    server: SiteServer
     notes: list
 
     def enroll(self, site, address=None):
         return enroll(self.authority.invite(site, address), self.folder / f"site{site}")
 
     def hear(self):
-        event = self.hub.receive(TIMEOUT)
+        event = self.server.receive(TIMEOUT)
         assert event is not None
         return event
 
     @property
     def address(self):
-        """Where a hub that listens on the default address is found."""
-        return f"127.0.0.1:{self.hub.port}"
+        """Where a server that listens on the default address is found."""
+        return f"127.0.0.1:{self.server.port}"
 
     @contextlib.contextmanager
     def connected(self, identity, timeout=TIMEOUT, check=allow):
-        """Yields both ends of a connection: the site's link and the hub's number."""
+        """Yields both ends of a connection: the site's link and the server's number."""
         with Connection(identity, timeout=timeout, check=check) as link:
             link.send(HELLO)
             while isinstance((event := self.hear()).content, str):
@@ -56,8 +56,10 @@ def serving(folder, listen="127.0.0.1:0", *, check=allow, timeout=TIMEOUT, sites
         folder / "run", name="study", num_sites=sites, address=listen
     )
     notes = []
-    with Hub(authority, listen, check=check, timeout=timeout, note=notes.append) as hub:
-        yield Served(folder, authority, hub, notes)
+    with SiteServer(
+        authority, listen, check=check, timeout=timeout, note=notes.append
+    ) as server:
+        yield Served(folder, authority, server, notes)
 
 
 @contextlib.contextmanager
