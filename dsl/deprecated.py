@@ -79,8 +79,8 @@ def import_moved(moved: MovedNames, module: str, name: str) -> "Any":
     if new is None:
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     warn_deprecated(f"`{module}.{name}`", f"`{new}`", stacklevel=4)
-    home, _, attribute = new.rpartition(".")
-    return getattr(importlib.import_module(home), attribute)
+    new_module, _, attribute = new.rpartition(".")
+    return getattr(importlib.import_module(new_module), attribute)
 
 
 def make_alias(old: str, new: str) -> property:

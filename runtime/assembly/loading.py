@@ -26,7 +26,7 @@ from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.pretrained import has_base
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peers import fail_together, gather_results
-from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import Dataset
@@ -60,7 +60,7 @@ def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
     """
     if run_dir is None:
         return CURRENT
-    peers.run_on_first(find_home(run_dir).refresh)
+    peers.run_on_first(find_run_storage(run_dir).refresh)
     rules = find_rules(peers.run_on_first(RunDirectory(run_dir).find_old_format))
     # A private run's checkpoints may all be newer than the run, or it may have none
     # yet. Its budget says what its steps have protected in any case.

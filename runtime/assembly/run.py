@@ -27,7 +27,7 @@ from diamond.runtime.assembly.pretrained import pin_pretrained
 from diamond.runtime.base.console.progress import NoProgress, Progress
 from diamond.runtime.base.processes.elastic import check_partition
 from diamond.runtime.base.processes.peers import fail_together
-from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import DISCLOSURES
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.checkpoints import abstract_state
@@ -151,7 +151,7 @@ def run_session(
     steps, stop = scheme.train.steps, scheme.train.stop
     with fail_together(peers):
         if scheme.train.privacy or any(x.ledger.parent == out for x in limits):
-            find_home(out).check_for_ledger()
+            find_run_storage(out).check_for_ledger()
         preflight(session, progress.note)
     opened_run = open_run(out, scheme.name, peers, steps, stop, progress.note)
     with opened_run as run, explain_memory:

@@ -1,8 +1,8 @@
 """Turns the places that a user names, which may be in buckets, into local paths.
 
-The *home* of a run is where its directory is kept: on a disk, or in a bucket of S3 or
-Google Cloud Storage. The rest of Diamond reads and writes ordinary files, so a URL is
-replaced by the path of a local copy (`runtime/extensions/buckets/`).
+The *storage* of a run is where its directory is kept: on a disk, or in a bucket of S3
+or Google Cloud Storage. The rest of Diamond reads and writes ordinary files, so a URL
+is replaced by the path of a local copy (`runtime/extensions/buckets/`).
 """
 
 import functools
@@ -15,7 +15,7 @@ from diamond.dsl.check.pretrained import fetch_configs, locate_configs
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.external_models.names import parse_hub_model
 from diamond.runtime.base.console.user_warnings import warn_user
-from diamond.runtime.base.run_storage import find_home, set_home_of_copies
+from diamond.runtime.base.run_storage import find_run_storage, set_storage_of_copies
 from diamond.runtime.base.storage.bucket_paths import is_copy, parse_url
 from diamond.runtime.base.storage.files import to_local_path
 from diamond.runtime.base.storage.run_layout import RUN_INFO_FILE, split_checkpoint
@@ -31,13 +31,13 @@ def to_run_path(name: str | os.PathLike[str]) -> Path:
     """
     location = parse_url(name)
     # A local path may itself be the copy of a bucket, since a launcher passes that path
-    # to the processes that it starts. For such a path too, `set_home_of_copies` must be
-    # called below, so that the copy is not treated as an ordinary directory.
+    # to the processes that it starts. For such a path too, `set_storage_of_copies` must
+    # be called below, so that the copy is not treated as an ordinary directory.
     if location is None and not is_copy(to_local_path(name)):
         return to_local_path(name)
     from diamond.runtime.extensions.buckets.bucket_copy import BucketCopy, find_copy
 
-    set_home_of_copies(BucketCopy)
+    set_storage_of_copies(BucketCopy)
     return find_copy(location) if location else to_local_path(name)
 
 
@@ -49,7 +49,7 @@ def open_to_read(name: str | os.PathLike[str], warn: NoteFn = warn_user) -> Path
     """
     path = to_run_path(name)
     run_dir, _ = split_checkpoint(path)
-    find_home(run_dir).refresh()
+    find_run_storage(run_dir).refresh()
     if parse_url(name):
         from diamond.runtime.extensions.buckets.unsent import describe_unsent
 

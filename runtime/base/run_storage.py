@@ -1,11 +1,11 @@
-"""Defines a run's *home*, the disk or the bucket where its files are kept for good.
+"""Defines a run's *storage*, the disk or the bucket where its files are kept for good.
 
-All code reads and writes a run as an ordinary directory. It asks the directory's home
-to fetch files before it reads them, and to store durably what it writes. If the home is
-a `Disk`, the directory is the run itself, and there is next to nothing to do. If the
-run lives in a bucket, as in S3, the directory is only a local copy. Its home is then
-the subclass of `Disk` in `buckets/bucket_copy.py`, which downloads and uploads the
-files. `assembly/run_storage.py` passes that class to `set_home_of_copies` when it first
+All code reads and writes a run as an ordinary directory. It asks the `RunStorage` to
+fetch files before it reads them, and to store durably what it writes. On a disk, the
+directory is the run itself, and there is next to nothing to do. If the run lives in a
+bucket, as in S3, the directory is only a local copy. Its storage is then the subclass
+in `buckets/bucket_copy.py`, which downloads and uploads the files.
+`assembly/run_storage.py` passes that class to `set_storage_of_copies` when it first
 sees a URL, so this module need not import the code for buckets.
 """
 
@@ -23,8 +23,8 @@ from diamond.runtime.failures import SetupError
 NOT_A_RUN = "is neither empty nor a run directory; choose another output directory"
 
 
-class Disk:
-    """The home of a run on a disk, where whatever is written is already in its place.
+class RunStorage:
+    """A run's storage on a disk, where whatever is written is already in its place.
 
     Attributes:
         is_shared: Whether all processes see the same directory.
@@ -89,31 +89,31 @@ class Disk:
         return peers if self.is_shared else EveryRank(peers)
 
 
-# The home of a bucket's local copy remembers what it has fetched and whether it is
+# The storage of a bucket's local copy remembers what it has fetched and whether it is
 # uploading, so one object is kept for each copy and reused.
-_copies: dict[Path, Disk] = {}
-_home_of_copies: Callable[[Path], Disk] | None = None
+_copies: dict[Path, RunStorage] = {}
+_storage_of_copies: Callable[[Path], RunStorage] | None = None
 
 
-def set_home_of_copies(cls: Callable[[Path], Disk]) -> None:
-    """Has `find_home` use this class for the local copies of buckets."""
-    global _home_of_copies
-    _home_of_copies = cls
+def set_storage_of_copies(cls: Callable[[Path], RunStorage]) -> None:
+    """Has `find_run_storage` use this class for the local copies of buckets."""
+    global _storage_of_copies
+    _storage_of_copies = cls
 
 
-def find_home(path: Path) -> Disk:
-    """Returns the home of the run directory `path`.
+def find_run_storage(path: Path) -> RunStorage:
+    """Returns the storage of the run directory `path`.
 
     In distillation, the student model's run directory lies inside that of the teacher
-    model, and shares its home.
+    model, and shares its storage.
     """
     if not is_copy(path):
-        return Disk()
+        return RunStorage()
     # If no class for buckets is set, the user has named the local copy and not its URL.
-    # That is refused, since a `Disk` would upload nothing, and whatever the run wrote
-    # would be lost when the copy is deleted.
-    if _home_of_copies is None:
+    # That is refused, since a disk's storage would upload nothing, and whatever the run
+    # wrote would be lost when the copy is deleted.
+    if _storage_of_copies is None:
         raise SetupError(f"{path} is only a copy of a bucket: give the bucket's URL")
     if re.fullmatch(r"student-\d+", path.name) and path.parent in _copies:
         path = path.parent
-    return _copies.setdefault(path, _home_of_copies(path))
+    return _copies.setdefault(path, _storage_of_copies(path))

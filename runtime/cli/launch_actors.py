@@ -25,7 +25,7 @@ from diamond.runtime.actors.transports.processes import ProcessTransport
 from diamond.runtime.assembly.run_storage import open_root
 from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.console.progress_bar import open_progress
-from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage import lock
 from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.base.system.plugin_errors import is_module_name
@@ -73,7 +73,7 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
 
 def _list_options(run_dir: Path, args: LaunchOptions) -> list[Option]:
     """Returns what the command line asks for that not every engine may support."""
-    is_in_bucket = bool(find_home(run_dir).url)
+    is_in_bucket = bool(find_run_storage(run_dir).url)
     is_wanted = {
         Option.ELASTIC: args.is_elastic,
         Option.BUCKET: is_in_bucket,

@@ -11,7 +11,7 @@ import click
 
 from diamond.dsl.diagnostics.wording import format_bytes, format_count, format_table
 from diamond.dsl.vocabulary.optax.varied import OPTIMIZER_PATH
-from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import has_table
 from diamond.runtime.base.storage.sites import label_sites
 from diamond.runtime.cli.output import print_json, print_summary
@@ -82,7 +82,7 @@ def _print_findings(findings: "Findings", run_dir: Path) -> None:
         sections.append(Section("Warning", notes=findings.warnings))
     for section in sections:
         click.echo("\n".join(["", *format_section(section)]))
-    path = shlex.quote(find_home(run_dir).url or os.path.relpath(run_dir))
+    path = shlex.quote(find_run_storage(run_dir).url or os.path.relpath(run_dir))
     click.echo(f"\nFor a page with pictures: diamondc report {path} --to report.html")
 
 

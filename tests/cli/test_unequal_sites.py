@@ -166,7 +166,7 @@ def test_each_stage_has_its_own_link_speed_and_verdict():
     assert "`stage 1` would not fit" in slow.describe_excess()
     assert "site 0 fits on l4" in slow.describe()
     hosted = slow.hosted._replace(scheme=replace(slow.hosted.scheme, device="measured"))
-    here = slow._replace(hosted=hosted, machine=replace(slow.machine, memory=1))
+    here = replace(slow, hosted=hosted, machine=replace(slow.machine, memory=1))
     assert [row["fits"] for row in here.list_rows()] == [False, False]
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from diamond.runtime.assembly.run_storage import open_to_read, to_run_path
-from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.core.checkpoints import CheckpointReader, CheckpointStore
 from diamond.runtime.core.training.saving.run_directory import open_run
 
@@ -25,11 +25,11 @@ def training(note=pytest.fail):
 
 
 def wait_for_upload():
-    find_home(to_run_path(URL))._publisher.wait()
+    find_run_storage(to_run_path(URL))._publisher.wait()
 
 
 def wait_until_idle():
-    while not find_home(to_run_path(URL))._publisher._last_complete:
+    while not find_run_storage(to_run_path(URL))._publisher._last_complete:
         time.sleep(0.01)
 
 

@@ -7,7 +7,7 @@ divided into *slices*. Slice 0 is the embedding, slice i + 1 is block i, and the
 slice is the head.
 
 An *activation* is a value that depends on both parameters and the batch. It is computed
-in one slice, its *home*, and crosses every cut between there and its last reader. Any
+in one slice, its *owner*, and crosses every cut between there and its last reader. Any
 other value, such as a mask or a cast of a weight, is computed by each slice that needs
 it.
 
@@ -79,12 +79,12 @@ class SlicedTrace:
         self.batch = jax.tree.leaves(batch)
         self.constants = dict(zip(jaxpr.constvars, traced.consts, strict=True))
         self._makers = {x: at for at, e in enumerate(jaxpr.eqns) for x in e.outvars}
-        self._homes = self._find_homes(task, count + 1)
+        self._owners = self._find_owners(task, count + 1)
         # A slice returns what later ones read, so they are made from the last one on.
         self.slices = [self._make_slice(count + 1, jaxpr.outvars)]
         for index in range(count, -1, -1):
             live = self._sort(x for later in self.slices for x in later.invars)
-            outputs = [x for x in live if self._homes[x] == index]
+            outputs = [x for x in live if self._owners[x] == index]
             self.slices.insert(0, self._make_slice(index, outputs))
         self.operands = [*map(_list_operands, self.slices)]
         codes = map(_describe_code, self.slices, self.operands)
@@ -94,7 +94,7 @@ class SlicedTrace:
     def list_crossing(self, block: int) -> list[Any]:
         """Returns the variables that cross the cut before a block, or after all."""
         read = (x for later in self.slices[block + 1 :] for x in later.invars)
-        return self._sort(x for x in read if self._homes[x] <= block)
+        return self._sort(x for x in read if self._owners[x] <= block)
 
     def list_shapes(self, block: int) -> list[jax.ShapeDtypeStruct]:
         """Returns the shapes of the result of `list_crossing`."""
@@ -105,8 +105,8 @@ class SlicedTrace:
         read = set(self.operands[index])
         return frozenset(path for path, x in self.layers.items() if x in read)
 
-    def _find_homes(self, task: Task, head: int) -> dict[Any, int]:
-        """Returns the home of each activation. `head` is the last slice's index."""
+    def _find_owners(self, task: Task, head: int) -> dict[Any, int]:
+        """Returns the owner of each activation. `head` is the last slice's index."""
         params = flatten_mapping(task.abstract_params(), sep="/")
         learned = {self.layers[path] for path in params}
         varying = set(self.batch)
@@ -115,7 +115,7 @@ class SlicedTrace:
         if not marks:
             raise NoSectionsError(task.block_use.obstacle or "they share a variable")
         end, last = max(marks), max(marks.values())
-        homes: dict[Any, int] = {}
+        owners: dict[Any, int] = {}
         for at, equation in enumerate(self._whole.eqns):
             inputs = collect_inputs([equation])
             learned.update(equation.outvars if inputs & learned else ())
@@ -125,17 +125,17 @@ class SlicedTrace:
             # Code outside the blocks runs as early as it can. So only the sum of
             # `x + block(x)` crosses, and of an array that has a part for each block,
             # only the parts that are still needed.
-            home = max(homes.get(x, 0) for x in inputs)
-            if home > marks.get(at, head):
-                late = next(x for x in inputs if homes.get(x) == home).aval
+            owner = max(owners.get(x, 0) for x in inputs)
+            if owner > marks.get(at, head):
+                late = next(x for x in inputs if owners.get(x) == owner).aval
                 raise NoSectionsError(
                     f"block {marks[at] - 1} reads {late.dtype}{list(late.shape)} from "
-                    f"block {min(home, last) - 1}, which would have to cross backwards"
+                    f"block {min(owner, last) - 1}, which would have to cross backwards"
                 )
-            is_head = home == last or (home == 0 and at > end)
-            home = marks.get(at, head if is_head else home)
-            homes |= dict.fromkeys(equation.outvars, home)
-        return homes
+            is_head = owner == last or (owner == 0 and at > end)
+            owner = marks.get(at, head if is_head else owner)
+            owners |= dict.fromkeys(equation.outvars, owner)
+        return owners
 
     def _make_slice(self, index: int, outputs: list[Any]) -> Any:
         """Returns the code that computes `outputs` from earlier slices' activations."""
@@ -143,7 +143,7 @@ class SlicedTrace:
         wanted = [*filter(is_var, outputs)]
         while wanted:
             x = wanted.pop()
-            if self._homes.get(x, index) < index:
+            if self._owners.get(x, index) < index:
                 inputs.add(x)
             elif x in self._makers and self._makers[x] not in positions:
                 positions.add(self._makers[x])

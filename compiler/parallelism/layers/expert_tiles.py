@@ -7,11 +7,11 @@ router spreads the tokens, E experts need at most E (B - 1) rows of padding, so 
 shapes are known when the program is compiled.
 
 An accelerator multiplies many tiles in one batched product, which needs their kernels
-side by side. So the first tile of each expert, its *home* tile, stands at that expert's
-index, and all E of them are multiplied by the stack of kernels where it lies. Only the
-further tiles need copies of their kernels. Larger tiles save copies and add padding,
-and B is the size at which both together cost the least. A CPU fetches a kernel once for
-several tiles, so it keeps an expert's tiles together, and makes them small.
+side by side. So the first tile of each expert, its *primary* tile, stands at that
+expert's index, and all E of them are multiplied by the stack of kernels where it lies.
+Only the further tiles need copies of their kernels. Larger tiles save copies and add
+padding, and B is the size at which both together cost the least. A CPU fetches a kernel
+once for several tiles, so it keeps an expert's tiles together, and makes them small.
 
 `jax.lax.ragged_dot` computes the same product, but on a GPU it compiles to a dense
 product of every row with every expert.
@@ -40,8 +40,8 @@ from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
 from diamond.compiler.parallelism.layers.token_blocks import make_zero_after
 from diamond.compiler.plan.scopes import name_repeats_scope, name_rows_scope
 
-# Without home tiles, an expert with the mean load fills at least this many tiles, which
-# keeps the padding below a quarter of the work.
+# Without primary tiles, an expert with the mean load fills at least this many tiles,
+# which keeps the padding below a quarter of the work.
 _MIN_TILES = 4
 # A kernel that is copied passes through memory three times: it is read, written and
 # read again.
@@ -65,15 +65,15 @@ class ExpertTiles(NamedTuple):
 
     Attributes:
         slots: The row of each choice, and the choice in each row.
-        owners: The expert of each tile, in ascending order after any home tiles.
+        owners: The expert of each tile, in ascending order after any primary tiles.
             Empty tiles have the number of experts as their owner, and come last unless
-            they are home tiles.
-        has_homes: Whether the tiles begin with one for each expert.
+            they are primary tiles.
+        has_primaries: Whether the tiles begin with one for each expert.
     """
 
     slots: ExpertSlots
     owners: jax.Array
-    has_homes: bool
+    has_primaries: bool
 
     def dispatch(self, tokens: jax.Array) -> jax.Array:
         """Copies tokens into their rows: `[T, width]` -> `[rows, width]`."""
@@ -94,7 +94,7 @@ class ExpertTiles(NamedTuple):
             name_rows_scope(self.slots.slot_of_choice.size, len(rows))
         ):
             kernels = kernels.astype(rows.dtype)
-            y = _multiply(tiles, kernels, self.owners, transposed, self.has_homes)
+            y = _multiply(tiles, kernels, self.owners, transposed, self.has_primaries)
         y = y.reshape(len(rows), -1)
         # LoRA's second product is as large as its layer's, at a fraction of the work,
         # so `remat = products` is not told to save it.
@@ -113,14 +113,14 @@ class ExpertTiles(NamedTuple):
 
 
 def measure_tiles(
-    num_choices: int, num_experts: int, has_homes: bool = False
+    num_choices: int, num_experts: int, has_primaries: bool = False
 ) -> tuple[int, int]:
     """Returns how many tiles hold the choices of any router, and the rows of a tile.
 
     Example:
         >>> measure_tiles(4096 * 8, 128), measure_tiles(8, 128)
         ((640, 64), (8, 1))
-        >>> measure_tiles(4096 * 8, 128, has_homes=True)
+        >>> measure_tiles(4096 * 8, 128, has_primaries=True)
         (256, 256)
     """
 
@@ -129,7 +129,7 @@ def measure_tiles(
         num_copies = num_choices // size
         return num_experts * size + num_copies * _PASSES_OF_COPY * _ROWS_PER_PASS
 
-    if has_homes:
+    if has_primaries:
         # Tiles beyond the mean load would more than double the activations' memory.
         num_sizes = max(1, num_choices // num_experts).bit_length()
         size = min((2**n for n in range(num_sizes)), key=count_cost)
@@ -154,9 +154,9 @@ def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
         [100.0, 20.0, 300.0]
     """
     experts = jnp.asarray(choices, jnp.int32).ravel()
-    # Home tiles spare no copy unless they have at least two rows.
-    has_homes = len(experts) >= 2 * num_experts and not is_traced_for_cpu()
-    num_tiles, size = measure_tiles(len(experts), num_experts, has_homes)
+    # Primary tiles spare no copy unless they have at least two rows.
+    has_primaries = len(experts) >= 2 * num_experts and not is_traced_for_cpu()
+    num_tiles, size = measure_tiles(len(experts), num_experts, has_primaries)
     loads = jnp.zeros(num_experts, jnp.int32).at[experts].add(1)
     padding = -loads % size
     places = jnp.arange(len(experts), dtype=jnp.int32)
@@ -164,19 +164,21 @@ def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
     # A sorted choice moves down by the padding of all earlier experts.
     shifts = jnp.cumsum(padding, dtype=jnp.int32) - padding
     rows = places + shifts[sorted_experts]
-    if has_homes:
-        rows = _place_behind_homes(sorted_experts, loads, size)
+    if has_primaries:
+        rows = _place_behind_primaries(sorted_experts, loads, size)
     row_of_choice = jnp.zeros_like(experts).at[order].set(rows)
     empty = jnp.full(num_tiles * size, len(experts), jnp.int32)
     choice_in_row = empty.at[rows].set(order)
     slots = ExpertSlots(row_of_choice.reshape(choices.shape), choice_in_row, size)
     # The first row of a tile is empty only if the whole tile is.
     owners = experts.at[choice_in_row[::size]].get(mode="fill", fill_value=num_experts)
-    return ExpertTiles(slots, owners, has_homes)
+    return ExpertTiles(slots, owners, has_primaries)
 
 
-def _place_behind_homes(experts: jax.Array, loads: jax.Array, size: int) -> jax.Array:
-    """Returns the row of each sorted choice, if each expert has a home tile."""
+def _place_behind_primaries(
+    experts: jax.Array, loads: jax.Array, size: int
+) -> jax.Array:
+    """Returns the row of each sorted choice, if each expert has a primary tile."""
     ranks = jnp.arange(len(experts)) - (jnp.cumsum(loads) - loads)[experts]
     further_rows = jnp.maximum(loads - 1, 0) // size * size
     starts = len(loads) * size + jnp.cumsum(further_rows) - further_rows
@@ -190,7 +192,7 @@ def _multiply(
     kernels: Kernel,
     owners: jax.Array,
     transposed: bool,
-    has_homes: bool,
+    has_primaries: bool,
 ) -> jax.Array:
     """Maps `[tiles, B, m]` to `[tiles, B, n]`, each tile by the kernel of its owner.
 
@@ -210,17 +212,17 @@ def _multiply(
     # The owners wait too, or XLA might copy and widen their kernels long before.
     zero, (tiles, owners) = make_zero_after((tiles, owners))
     zeros = jnp.full(shape, zero, tiles.dtype)
-    loop = _choose_loop(kernels, visit, has_homes)
+    loop = _choose_loop(kernels, visit, has_primaries)
     y: jax.Array = loop(zeros, owners, tiles, kernels)
     return y
 
 
 def _multiply_backward(
-    transposed: bool, has_homes: bool, saved: tuple[Any, ...], cotangent: jax.Array
+    transposed: bool, has_primaries: bool, saved: tuple[Any, ...], cotangent: jax.Array
 ) -> tuple[jax.Array, jax.Array | None, None]:
     """Returns both gradients. Nothing uses that of frozen kernels, so it never runs."""
     tiles, kernels, owners = saved
-    d_tiles = _multiply(cotangent, kernels, owners, not transposed, has_homes)
+    d_tiles = _multiply(cotangent, kernels, owners, not transposed, has_primaries)
     if isinstance(kernels, Packed):
         return d_tiles, None, None
 
@@ -231,7 +233,7 @@ def _multiply_backward(
             span.read(right),
             preferred_element_type=total.dtype,
         )
-        if span.is_home:
+        if span.is_primary:
             return total + product
         return total.at[span.owner].add(product, mode="drop")
 
@@ -239,7 +241,7 @@ def _multiply_backward(
     zero, operands = make_zero_after(operands)
     # An expert's gradient sums over all of its tiles, which needs the zero's fp32.
     zeros = jnp.full(kernels.shape, zero)
-    gradient = _choose_loop(kernels, visit, has_homes)(zeros, owners, *operands)
+    gradient = _choose_loop(kernels, visit, has_primaries)(zeros, owners, *operands)
     return d_tiles, gradient.astype(kernels.dtype), None
 
 
@@ -250,17 +252,17 @@ class _Span(NamedTuple):
     """The consecutive tiles that one turn of a loop multiplies.
 
     `owner` is a scalar if they all belong to one expert, and else has each tile's.
-    `is_home` says that they are the home tiles of all experts.
+    `is_primary` says that they are the primary tiles of all experts.
     """
 
     start: Any
     length: int
     owner: jax.Array
-    is_home: bool = False
+    is_primary: bool = False
 
     def select(self, kernels: jax.Array) -> jax.Array:
-        """Returns the owners' kernels, which for home tiles takes no copy."""
-        return kernels if self.is_home else kernels.at[self.owner].get(mode="clip")
+        """Returns the owners' kernels, which for primary tiles takes no copy."""
+        return kernels if self.is_primary else kernels.at[self.owner].get(mode="clip")
 
     def read(self, tiles: jax.Array) -> jax.Array:
         """Returns the span's part of `tiles`, as one matrix for each owner."""
@@ -268,11 +270,13 @@ class _Span(NamedTuple):
         return part.reshape(*self.owner.shape, -1, tiles.shape[2])
 
 
-def _choose_loop(kernels: Kernel, visit: _Visit, has_homes: bool) -> Callable[..., Any]:
+def _choose_loop(
+    kernels: Kernel, visit: _Visit, has_primaries: bool
+) -> Callable[..., Any]:
     """Returns `(result, owners, *operands) -> result`, which visits all used tiles."""
     num_experts, *sides = kernels.shape
     is_wide = min(sides) > _MAX_NARROW_SIDE
-    if is_wide and is_traced_for_cpu() and not has_homes:
+    if is_wide and is_traced_for_cpu() and not has_primaries:
         # Under `vmap`, each turn of such a loop would otherwise copy the whole result.
         loop: _Visit = sequential_vmap(
             functools.partial(_visit_experts, visit, num_experts)
@@ -281,7 +285,7 @@ def _choose_loop(kernels: Kernel, visit: _Visit, has_homes: bool) -> Callable[..
     most = max(1, _MAX_COPIED_VALUES // math.prod(sides))
     # Narrow kernels cost less to copy than the tiles cost to split, and packed ones are
     # copied anyway as they are widened.
-    is_in_place = has_homes and is_wide and not isinstance(kernels, Packed)
+    is_in_place = has_primaries and is_wide and not isinstance(kernels, Packed)
     return functools.partial(_visit_batches, visit, most, num_experts * is_in_place)
 
 
@@ -292,7 +296,7 @@ def _visit_batches(
 
     This suits a GPU. One tile would leave most of its cores idle, and a loop whose
     length depends on the data would wait for the host after each turn. Any tiles
-    before `first` are home tiles, and take one turn together.
+    before `first` are primary tiles, and take one turn together.
     """
     if first:
         result = visit(result, _Span(0, first, owners[:first], True), *operands)

@@ -350,7 +350,7 @@ def is_running(pid: int) -> bool:
 
 def find_cache_directory() -> Path:
     """Returns the user's directory for Diamond's caches, which may not exist yet."""
-    # Unlike that of `Path`, this `expanduser` does not raise for a user without a home.
+    # Unlike that of `Path`, this `expanduser` does not raise without a home directory.
     default = os.path.expanduser("~/.cache")  # noqa: PTH111
     return Path(os.environ.get("XDG_CACHE_HOME") or default) / "diamondc"
 

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diamond.runtime.base.processes import ALONE
-from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.bucket_paths import show_urls
 from diamond.runtime.base.storage.event_log import EventLog
@@ -95,7 +95,7 @@ def _warn_on_write_error(run_dir: Path, name: str) -> Iterator[None]:
     try:
         # The workers may have crashed before creating the run directory.
         run_dir.mkdir(parents=True, exist_ok=True)
-        with find_home(run_dir).hold(ALONE, print_note):
+        with find_run_storage(run_dir).hold(ALONE, print_note):
             yield
     except (OSError, Failure) as error:
         print_note(f"{run_dir / name} could not be written: {format_reason(error)}")

@@ -279,7 +279,7 @@ def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         )
         return
 
-    from diamond.runtime.base.run_storage import find_home
+    from diamond.runtime.base.run_storage import find_run_storage
     from diamond.runtime.base.supervisor.templates import TEMPLATES, SchedulerJob
 
     reason = (
@@ -296,7 +296,7 @@ def _launch_mesh(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
             "in the scheme, or add --set train.checkpoint=500"
         )
     job = SchedulerJob(scheme.name, tuple(arguments), max_hosts, devices_per_host)
-    job = replace(job, needs_shared_disk=find_home(run_dir).is_shared)
+    job = replace(job, needs_shared_disk=find_run_storage(run_dir).is_shared)
     click.echo(TEMPLATES[args.scheduler](job), nl=False)
 
 

@@ -26,7 +26,7 @@ from diamond.compiler.plan import Plan
 from diamond.compiler.program.batches import put_global_array
 from diamond.runtime.base.processes import ALONE, Peers
 from diamond.runtime.base.processes.peers import fail_together
-from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.run_layout import format_step_name, parse_step_name
 from diamond.runtime.base.storage.visibility import refresh
@@ -81,8 +81,8 @@ class CheckpointReader:
         # Resolve only the parent, so that a symlinked `directory` is rejected later.
         self.directory = directory.parent.resolve() / directory.name
         self._warn, self._stacking = warn, stacking
-        self._home = find_home(self.directory.parent)
-        self._peers = self._home.on_each_disk(peers)
+        self._storage = find_run_storage(self.directory.parent)
+        self._peers = self._storage.on_each_disk(peers)
         # These frozen weights are in memory already, by the name of their directory.
         self._held: dict[str, Arrays] = {}
         self._trusted_frozen: str | None = None  # Its files have just been verified.
@@ -431,7 +431,9 @@ class CheckpointReader:
 
     def _fetch(self, path: Path) -> None:
         with contextlib.suppress(CorruptCheckpointError):  # The caller reports it.
-            self._home.fetch(path, [x.path for x in manifest.read_manifest(path).files])
+            self._storage.fetch(
+                path, [x.path for x in manifest.read_manifest(path).files]
+            )
 
 
 def _wrap_read_errors(step: int) -> contextlib.AbstractContextManager[None]:

@@ -237,7 +237,7 @@ class CheckpointStore(CheckpointReader):
                 raise SetupError(
                     f"{self.directory} has too little space for {what} "
                     f"({format_bytes(needed_bytes)} needed, "
-                    f"{format_bytes(free_bytes)} free); {self._home.way_to_space}"
+                    f"{format_bytes(free_bytes)} free); {self._storage.way_to_space}"
                 )
 
         self._peers.run_on_first(check_disk)
@@ -324,7 +324,7 @@ class CheckpointStore(CheckpointReader):
         """
 
         def make_directory() -> None:
-            self._home.check_held()
+            self._storage.check_held()
             is_step = parse_step_name(path.name) is not None
             if is_step and unfinished.lacks_manifest(path):
                 self.quarantine(content.step, _NO_MANIFEST)
@@ -359,12 +359,12 @@ class CheckpointStore(CheckpointReader):
         self, path: Path, arrays: Arrays, content: Manifest, max_bytes: int | None
     ) -> tuple[Manifest, Callable[[], None]]:
         """Starts a write. Returns the arrays' manifest, and a function that waits."""
-        is_shared = self._home.is_shared
+        is_shared = self._storage.is_shared
         return content, orbax_writer.start_write(path, arrays, max_bytes, is_shared)
 
     def _record_files(self, path: Path) -> tuple[manifest.FileRecord, ...]:
         """Returns the checksums of a directory whose arrays are all written."""
-        return _record_shards(path, ALONE if self._home.is_shared else self._peers)
+        return _record_shards(path, ALONE if self._storage.is_shared else self._peers)
 
     def _save_frozen(
         self, name: str, arrays: Arrays, check: Callable[[], None] = lambda: None
@@ -381,7 +381,7 @@ class CheckpointStore(CheckpointReader):
                 return False
             if name != self._intact_frozen:
                 self._fetch(path)
-            elif not self._home.is_shared:  # Other ranks have the other shards.
+            elif not self._storage.is_shared:  # Other ranks have the other shards.
                 return True
             with contextlib.suppress(frozen.CorruptFrozenError):
                 # Reading them for every checkpoint would take longer than the rest.
@@ -424,7 +424,7 @@ class CheckpointStore(CheckpointReader):
         steps = [
             x for x in self._iter_steps() if unfinished.lacks_manifest(self.path(x))
         ]
-        if in_bucket := self._home.list_incomplete(self.directory):
+        if in_bucket := self._storage.list_incomplete(self.directory):
             complete = self.all_steps()
             keeps_old = self.keeps_old_steps or any(map(self._is_archived, complete))
             steps += unfinished.select_unexplained(in_bucket, complete, keeps_old)
@@ -485,7 +485,7 @@ class CheckpointStore(CheckpointReader):
         while renamed.exists():
             number += 1
             renamed = path.with_suffix(f".damaged{number}")
-        self._home.fetch(path, self._home.list_shards(path))
+        self._storage.fetch(path, self._storage.list_shards(path))
         path.rename(renamed)
         self._warn(
             f"the checkpoint of step {step} is corrupt and was renamed to "

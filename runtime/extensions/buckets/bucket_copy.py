@@ -18,7 +18,7 @@ from pathlib import Path
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peer_failure import as_peer_failure
 from diamond.runtime.base.processes.peers import fail_together
-from diamond.runtime.base.run_storage import NOT_A_RUN, Disk
+from diamond.runtime.base.run_storage import NOT_A_RUN, RunStorage
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.bucket_paths import (
     find_copies,
@@ -76,7 +76,7 @@ _OWN_FILE = re.compile(
 )
 
 
-class BucketCopy(Disk):
+class BucketCopy(RunStorage):
     """Keeps a run in a bucket, with `folder` as its local copy."""
 
     is_shared = False

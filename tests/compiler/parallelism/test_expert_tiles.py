@@ -83,9 +83,9 @@ def test_an_accelerator_copies_few_kernels(device, load, per_expert, monkeypatch
 
 
 @given(st.lists(st.integers(2, 3000), min_size=1, max_size=200), st.booleans())
-def test_home_tiles_hold_any_loads_in_at_most_twice_the_rows(loads, is_one_chosen):
+def test_primary_tiles_hold_any_loads_in_at_most_twice_the_rows(loads, is_one_chosen):
     loads = [sum(loads)] + [0] * (len(loads) - 1) if is_one_chosen else loads
-    count, size = expert_tiles.measure_tiles(sum(loads), len(loads), has_homes=True)
+    count, size = expert_tiles.measure_tiles(sum(loads), len(loads), has_primaries=True)
     assert sum(max(1, -(-load // size)) for load in loads) <= count
     assert count * size <= 2 * sum(loads)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from diamond.dsl.vocabulary import Chats, Scheme, Text
 from diamond.dsl.vocabulary.queries.roles import count_sites, get_partition
 from diamond.runtime.base.processes import Peers
-from diamond.runtime.base.run_storage import find_home
+from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import RunDirectory, format_step_name
 from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.core.checkpoints import manifest
@@ -45,7 +45,7 @@ def read_place(
 
     def read() -> Place:
         if branch_from:  # Only the other run has been fetched from any bucket so far.
-            find_home(run_dir).refresh()
+            find_run_storage(run_dir).refresh()
         run = RunDirectory(run_dir)
         own = [run.checkpoints / format_step_name(x) for x in run.list_saved_steps()]
         for path in filter(None, [*reversed(own), branch_from]):

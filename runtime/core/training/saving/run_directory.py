@@ -11,7 +11,7 @@ from pathlib import Path
 
 from diamond.dsl.vocabulary.evaluation import Patience
 from diamond.runtime.base.processes import ALONE, Peers
-from diamond.runtime.base.run_storage import NOT_A_RUN, find_home
+from diamond.runtime.base.run_storage import NOT_A_RUN, find_run_storage
 from diamond.runtime.base.storage import files, lock
 from diamond.runtime.base.storage.log_pieces import join_pieces
 from diamond.runtime.base.storage.run_layout import (
@@ -77,15 +77,15 @@ def open_run(
         ...     run.metrics.name
         'metrics.jsonl'
     """
-    home = find_home(path)
-    if len(urls := sorted(set(peers.all_gather(home.url)))) > 1:
+    storage = find_run_storage(path)
+    if len(urls := sorted(set(peers.all_gather(storage.url)))) > 1:
         places = " and ".join(url or "a disk" for url in urls)
         raise SetupError(f"the processes write to {places}: give all the same output")
-    with home.hold(peers, note), contextlib.ExitStack() as stack:
+    with storage.hold(peers, note), contextlib.ExitStack() as stack:
 
         def claim() -> str:
             run = RunDirectory(path.resolve())
-            is_new = home.is_shared and not os.path.lexists(run.path)
+            is_new = storage.is_shared and not os.path.lexists(run.path)
             if is_new:
                 # This comes after the release of the lock, whose file NFS keeps while
                 # it is open. It removes only a directory that has been emptied.
@@ -95,14 +95,14 @@ def open_run(
                 stack.enter_context(_empty_if_refused(run.path))
             if not run.list_saved_steps():
                 run.write_info(name, steps, stop)
-            return lock_text if home.is_shared else ""
+            return lock_text if storage.is_shared else ""
 
-        lock_text = home.on_each_disk(peers).run_on_first(claim)
+        lock_text = storage.on_each_disk(peers).run_on_first(claim)
         # The path is looked up only now. A network file system would remember it as
         # missing if a rank had looked before rank 0 created it.
         refresh(path)
         path = path.resolve()
-        if peers.num_processes > 1 and home.is_shared:
+        if peers.num_processes > 1 and storage.is_shared:
             _check_shared(path, lock_text, peers)
         yield RunDirectory(path)
 

@@ -183,10 +183,10 @@ def _link_chain(
 def cut_pieces(model: GraphModel, graph: Graph) -> list[Piece]:
     """Returns a graph's pieces in their order. The last one is outside the blocks."""
     spans = _list_spans(model, graph)
-    homes = {index: at for at, (_, indices) in enumerate(spans) for index in indices}
+    span_of = {index: at for at, (_, indices) in enumerate(spans) for index in indices}
     updates: list[dict[str, Ref]] = [{} for _ in spans]
     for name, ref in graph.updates.items():
-        at = homes.get(ref.key, -1) if ref.kind == "node" else -1
+        at = span_of.get(ref.key, -1) if ref.kind == "node" else -1
         is_own = not spans[at][0] or name.startswith(f"{spans[at][0]}.")
         updates[at if is_own else -1][name] = ref
     learned = {

@@ -144,12 +144,12 @@ def open_weights(
     download.require(present)
     recipes = {k: x for k, x in layout.tensors.items() if present >= {*x.files} > set()}
     # A tensor is taken only from the files that are verified for it.
-    homes = {name_matrix(key): x.files for x in recipes.values() for key in x.names}
+    files_of = {name_matrix(key): x.files for x in recipes.values() for key in x.names}
     parts = {
         key: array
         for file in sorted(present)
         for key, array in safetensors.read_tensors(download.path / file).items()
-        if file in homes.get(name_matrix(key), ())
+        if file in files_of.get(name_matrix(key), ())
     }
     try:
         stored = join_quantized(parts, layout.config, download.path)

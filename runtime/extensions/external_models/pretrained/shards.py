@@ -165,17 +165,17 @@ def _map_files(model: Transformer, index: dict[str, str] | None) -> dict[str, se
     if index is None:
         return {x.name: {SINGLE_FILE} for x in map_params(replace(model, vocabulary=2))}
     # The scales of a quantized matrix may lie in another file than its codes.
-    homes: dict[str, set[str]] = {}
+    files_of: dict[str, set[str]] = {}
     for name, file in index.items():
-        homes.setdefault(name_matrix(name), set()).add(file)
+        files_of.setdefault(name_matrix(name), set()).add(file)
     # Arrays that are filled with their own name are renamed and grouped as the real
     # tensors would be. Their shape is the smallest that fused experts can be split in.
     shape = model.experts or 1, 2, 1
-    marks = {name: np.broadcast_to(name, shape) for name in homes}
+    marks = {name: np.broadcast_to(name, shape) for name in files_of}
     groups = group_tensors(model, marks)
-    files = {k: {y for x in groups[k] for y in homes[x.flat[0]]} for k in groups}
+    files = {k: {y for x in groups[k] for y in files_of[x.flat[0]]} for k in groups}
     # Somebody has to check that a second copy of a tied embedding equals the first.
     # That falls to the last stage, which has both the embedding and the final norm.
     if model.tied and HEAD in index:
-        files["norm.scale"] |= homes[HEAD]
+        files["norm.scale"] |= files_of[HEAD]
     return files

@@ -14,7 +14,7 @@ from obstore.exceptions import AlreadyExistsError
 
 from diamond.dsl.vocabulary import Best
 from diamond.runtime.assembly.run_storage import to_run_path
-from diamond.runtime.base import run_storage as core_homes
+from diamond.runtime.base import run_storage
 from diamond.runtime.base.processes.peers import _classify_failure, _make_failure
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.run_layout import PIN_FILE
@@ -430,14 +430,18 @@ def test_large_checksums_cost_no_more_than_the_checkpoints(memory):
 
 
 @pytest.mark.parametrize("name", ["member", "run"])
-def test_a_child_process_finds_the_home_of_its_parents_copy(memory, monkeypatch, name):
+def test_a_child_process_finds_the_storage_of_its_parents_copy(
+    memory, monkeypatch, name
+):
     copy = to_run_path(URL)
-    monkeypatch.setattr(core_homes, "_home_of_copies", None)  # as in a new process
+    monkeypatch.setattr(run_storage, "_storage_of_copies", None)  # as in a new process
     with pytest.raises(SetupError, match="only a copy of a bucket"):
-        core_homes.find_home(copy)
+        run_storage.find_run_storage(copy)
     module = importlib.import_module(f"diamond.runtime.cli.commands.{name}")
     [out] = (x for x in getattr(module, name).params if x.name == "out")
-    assert core_homes.find_home(out.type.convert(str(copy), out, None)).url == URL
+    assert (
+        run_storage.find_run_storage(out.type.convert(str(copy), out, None)).url == URL
+    )
 
 
 def test_steps_that_have_lost_their_manifests_are_set_aside(memory):
