@@ -14,7 +14,7 @@ from pathlib import Path
 from diamond.dsl.legality.finding import CLAUSES
 from diamond.dsl.legality.timeline import (
     list_clause_phases,
-    list_segments,
+    list_stretches,
     sort_replicas,
 )
 from diamond.dsl.vocabulary.base.arguments import list_fields
@@ -92,8 +92,8 @@ def _cite_replicas(replicas: Replicas, optimizer: str) -> Iterator[str]:
             yield from _cite_term(phase.term, clause)
     yield from _cite_term(replicas.redundancy, "redundancy")
     # Some published algorithms are a combination of terms rather than a single term.
-    for segment in list_segments(replicas, *CLAUSES):
-        terms = [phase.term for phase in segment.phases.values()]
+    for stretch in list_stretches(replicas, *CLAUSES):
+        terms = [phase.term for phase in stretch.phases.values()]
         match terms:
             case [AllReduce(), Synchronous(), _]:
                 yield DATA_PARALLEL_PAPER

@@ -1,7 +1,7 @@
 """Finds how the equations of a per-device jaxpr depend on mesh axes.
 
 `split_jaxpr` uses this to decide where to cut a jaxpr, and how to lay out the values
-that pass from one segment to the next.
+that pass from one subprogram to the next.
 """
 
 from collections import defaultdict
@@ -28,7 +28,7 @@ _REPLICATING_PRIMITIVES = {"psum", "pmax", "all_gather"}
 
 
 class EquationGroups(NamedTuple):
-    """The equations of a jaxpr, keyed by the index of their segment."""
+    """The equations of a jaxpr, keyed by the index of their subprogram."""
 
     local_equations: dict[int, list[JaxprEqn]]
     collectives: dict[int, list[JaxprEqn]]
@@ -63,7 +63,7 @@ def inline_calls(
 
 
 def group_by_depth(body: Jaxpr, split_axis: str) -> EquationGroups:
-    """Assigns each equation to the first segment in which its inputs are known."""
+    """Assigns each equation to the first subprogram in which its inputs are known."""
     groups = EquationGroups(defaultdict(list), defaultdict(list), [])
     depths: dict[Var, int] = defaultdict(int)
     for equation in body.eqns:

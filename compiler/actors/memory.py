@@ -6,9 +6,9 @@ Until the exchange is over, it therefore holds all of these:
 
     the old state and the gradients    from which the update would be repeated
     a copy of the residuals            in the shapes of a group that lacks a member
-    the outputs of each segment        the new state, the messages, and what later
-                                       segments read (`split_jaxpr.py`)
-    the running segment's own memory   the replies that it reads, and its temporaries
+    the outputs of each subprogram     the new state, the messages, and what later
+                                       subprograms read (`split_jaxpr.py`)
+    the running subprogram's memory    the replies that it reads, and its temporaries
 
 Under a delay, the member also takes the next steps meanwhile (`provisional.py`). They
 have gradients and activations of their own, and a copy of the state if they update it.
@@ -85,19 +85,19 @@ def estimate_replica(plan: Plan, task: Task, step_bytes: int) -> ReplicaMemory:
     names = (f"{x.name}: state of compression" for x in _select_outermost(plan))
     residuals = _count(plan, *names)
     peak, most_held, most_ahead = step_bytes, 0, 0
-    for exchange, segments in updates:
+    for exchange, subprograms in updates:
         ahead = _count_ahead(plan, exchange)
         held = inputs + residuals
-        for index, (jaxpr, kept, replies) in enumerate(segments):
+        for index, (jaxpr, kept, replies) in enumerate(subprograms):
             held += count_atom_bytes(kept)
             own = count_atom_bytes(replies) + estimate_peak_bytes(jaxpr, [])
             peak = max(peak, held + own + (ahead if index else 0))
-            if ahead and index + 1 < len(segments):
+            if ahead and index + 1 < len(subprograms):
                 peak = max(peak, held + ahead + step_bytes - inputs)
         # At the end, the new residuals are copied into the shapes of the full group.
         most_held = max(most_held, held + ahead + residuals)
         if ahead:  # The last of these steps may have begun the next exchange.
-            most_ahead = max(most_ahead, ahead + count_atom_bytes(segments[0].kept))
+            most_ahead = max(most_ahead, ahead + count_atom_bytes(subprograms[0].kept))
     return ReplicaMemory(max(peak, most_held), most_held, most_ahead)
 
 

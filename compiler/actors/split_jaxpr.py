@@ -1,20 +1,20 @@
 """Splits a jaxpr at its collectives over one mesh axis.
 
-    f(x) = segment 0 -> collectives -> segment 1 -> collectives -> ... -> segment K
+    f(x) = subprogram 0 -> collectives -> subprogram 1 -> ... -> subprogram K
 
-Each segment is compiled separately, and a Python callback performs the collectives in
-between. A training step written for a single mesh can therefore run with each member
+Each subprogram is compiled separately, and a Python callback performs the collectives
+in between. A training step written for a single mesh can therefore run with each member
 (index along the axis) in a separate process, without a second implementation of any
-algorithm. Collectives over the other axes stay inside the segments.
+algorithm. Collectives over the other axes stay inside the subprograms.
 
-An equation goes to segment k if the longest chain of collectives it depends on has
-length k. The collectives between two segments are thus independent of each other and
+An equation goes to subprogram k if the longest chain of collectives it depends on has
+length k. The collectives between two subprograms are thus independent of each other and
 need only one round trip. The outputs that depend on no collective leave the first
-segment, so a caller can go on with them while the collectives are under way.
+subprogram, so a caller can go on with them while the collectives are under way.
 
-Values in the jaxpr are per-device. Between segments, a value is a global array with one
-leading *device dim* for each mesh axis along which it varies. It is replicated along
-the remaining axes, and so is sent only once for all of their devices.
+Values in the jaxpr are per-device. Between subprograms, a value is a global array with
+one leading *device dim* for each mesh axis along which it varies. It is replicated
+along the remaining axes, and so is sent only once for all of their devices.
 """
 
 import math
@@ -37,7 +37,7 @@ from diamond.compiler.actors.axis_analysis import (
     list_defined_vars,
 )
 from diamond.compiler.actors.collectives import Array, Contribution
-from diamond.compiler.actors.segment_turns import SegmentTurns
+from diamond.compiler.actors.subprogram_turns import SubprogramTurns
 from diamond.compiler.backend.compat import compile_on_call, run_jaxpr
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.step.state import add_dims, drop_dims
@@ -48,16 +48,16 @@ CommunicateFn = Callable[[bool, Sequence[Contribution]], Sequence[Array]]
 UNKNOWN = object()  # stands for an output that depends on a collective
 
 
-class Segment(NamedTuple):
+class Subprogram(NamedTuple):
     """A compiled part of the jaxpr, and the collectives that follow it.
 
     Attributes:
         run: Maps the values of `inputs` to the values of `live_outputs + operands`.
-            The first segment appends the jaxpr's outputs that it can compute.
-        inputs: Variables that the segment reads but does not define.
-        live_outputs: Variables defined here and needed by later segments.
+            The first subprogram appends the jaxpr's outputs that it can compute.
+        inputs: Variables that the subprogram reads but does not define.
+        live_outputs: Variables defined here and needed by later subprograms.
         operands: The single input of each of `collectives`.
-        collectives: Collective equations to perform after the segment.
+        collectives: Collective equations to perform after the subprogram.
     """
 
     run: Callable[..., Sequence[jax.Array]]
@@ -67,14 +67,14 @@ class Segment(NamedTuple):
     collectives: Sequence[JaxprEqn]
 
 
-class SegmentTrace(NamedTuple):
-    """What a segment computes, for estimates of its memory.
+class SubprogramTrace(NamedTuple):
+    """What a subprogram computes, for estimates of its memory.
 
     Attributes:
         jaxpr: Its equations, from its inputs to all that it returns.
         kept: The outputs that take memory on the device.
         replies: The inputs that are results of collectives. They wait on the host, and
-            are on the device only while the segment runs.
+            are on the device only while the subprogram runs.
     """
 
     jaxpr: Jaxpr
@@ -106,7 +106,7 @@ class StartedCall(NamedTuple):
 
 
 class SplitJaxpr:
-    """A per-device jaxpr that runs as a sequence of lazily compiled segments.
+    """A per-device jaxpr that runs as a sequence of lazily compiled subprograms.
 
     Args:
         body: The per-device computation, as it would appear inside `shard_map`.
@@ -120,10 +120,10 @@ class SplitJaxpr:
             host, so that a failed communication can be retried.
         in_place: Whether to donate those inputs nevertheless. Each must then have the
             shape of the output at its position, and there may be no `turns`.
-        turns: Compiles the segments if some inputs are in host memory.
+        turns: Compiles the subprograms if some inputs are in host memory.
 
     Attributes:
-        traces: The segments in their order, including the one after all collectives.
+        traces: The subprograms in their order, including the one after all collectives.
 
     Raises:
         ValueError: If a collective over the split axis is nested in a loop or a branch.
@@ -139,11 +139,11 @@ class SplitJaxpr:
         mesh: Mesh,
         num_donated: int,
         in_place: bool = False,
-        turns: SegmentTurns | None = None,
+        turns: SubprogramTurns | None = None,
     ) -> None:
         split_axis, *inner_axes = mesh.axis_names
         self._body, self._mesh, self._turns = body, mesh, turns
-        self.traces: list[SegmentTrace] = []
+        self.traces: list[SubprogramTrace] = []
         self._in_specs = dict(zip(body.invars, in_specs, strict=True))
         self._constants = dict(zip(body.constvars, constants, strict=True))
         self._varying_axes = find_varying_axes(body, in_specs, inner_axes)
@@ -166,7 +166,7 @@ class SplitJaxpr:
 
         final_equations = local_equations[len(collectives)]
         inputs = find_free_vars(final_equations, [atom for atom, _ in late])
-        # In place, an input is donated to the segment that computes its new value.
+        # In place, an input is donated to the subprogram that computes its new value.
         given_up = body.invars[:num_donated] if in_place else []
         renewed_early = {var for i, var in enumerate(given_up) if self._is_early[i]}
         renewed_late = set(given_up) - renewed_early
@@ -180,8 +180,8 @@ class SplitJaxpr:
             final_equations, inputs, [], late, donate_argnums
         )
 
-        # Build backwards, so that each segment returns only values that are read later.
-        self._segments: list[Segment] = []
+        # Build backwards, so that each subprogram returns only what is read later.
+        self._subprograms: list[Subprogram] = []
         live_vars, self._spent = set(inputs), set[Var]()
         for depth in reversed(range(len(collectives))):
             equations = local_equations[depth]
@@ -190,12 +190,12 @@ class SplitJaxpr:
             finals = [] if depth else early
             inputs = find_free_vars(equations, [*operands, *(a for a, _ in finals)])
             donated = () if depth else _locate(inputs, renewed_early - live_vars)
-            # No later segment reads these inputs, so none can take over their memory.
+            # No later subprogram reads these inputs, so none can reuse their memory.
             self._spent = renewed_late - live_vars
             values = [*outputs, *operands]
             run = self._compile(equations, inputs, values, finals, donated)
-            segment = Segment(run, inputs, outputs, operands, collectives[depth])
-            self._segments.insert(0, segment)
+            subprogram = Subprogram(run, inputs, outputs, operands, collectives[depth])
+            self._subprograms.insert(0, subprogram)
             live_vars.update(inputs)
 
     def __call__(
@@ -218,8 +218,8 @@ class SplitJaxpr:
         env.update(zip(self._in_specs, jax.tree.leaves(args), strict=True))
         outputs = [UNKNOWN] * len(self._is_early)
         operands: Sequence[jax.Array] = ()
-        if self._segments and not is_abstract(args):
-            operands, early = _run_segment(self._segments[0], env)
+        if self._subprograms and not is_abstract(args):
+            operands, early = _run_subprogram(self._subprograms[0], env)
             for var in self._spent:
                 env[var].delete()
             remaining = iter(early)
@@ -227,7 +227,7 @@ class SplitJaxpr:
         finish = partial(self._finish, env, operands, outputs)
         return StartedCall(
             jax.tree.unflatten(self._out_treedef, outputs),
-            len(self._segments),
+            len(self._subprograms),
             self._trace if is_abstract(args) else finish,
         )
 
@@ -239,14 +239,14 @@ class SplitJaxpr:
         communicate: CommunicateFn | None,
     ) -> Tree:
         self._report_no_collectives(communicate)
-        for depth, segment in enumerate(self._segments):
+        for depth, subprogram in enumerate(self._subprograms):
             assert communicate is not None
             if depth:
-                operands, _ = _run_segment(segment, env)
-            num_dims = [self._num_device_dims(var) for var in segment.operands]
-            collectives, on_host = segment.collectives, map(np.asarray, operands)
+                operands, _ = _run_subprogram(subprogram, env)
+            num_dims = [self._num_device_dims(var) for var in subprogram.operands]
+            collectives, on_host = subprogram.collectives, map(np.asarray, operands)
             contributions = list(map(_to_contribution, collectives, on_host, num_dims))
-            results = communicate(segment is self._segments[-1], contributions)
+            results = communicate(subprogram is self._subprograms[-1], contributions)
             arrays = map(_from_result, collectives, results, num_dims)
             env.update(zip(list_defined_vars(collectives), arrays, strict=True))
         late = iter(self._run_final(*(env[var] for var in self._final_inputs)))
@@ -256,23 +256,23 @@ class SplitJaxpr:
     def _report_no_collectives(self, communicate: CommunicateFn | None) -> None:
         # A group of one may have no collectives, but the coordinator still expects a
         # message from it.
-        if communicate is not None and not self._segments:
+        if communicate is not None and not self._subprograms:
             communicate(True, [])
 
     def _trace(self, communicate: CommunicateFn | None) -> Tree:
         self._report_no_collectives(communicate)
         sizes = self._mesh.shape
-        for segment in self._segments:
+        for subprogram in self._subprograms:
             assert communicate is not None
             contributions = []
             for equation, var in zip(
-                segment.collectives, segment.operands, strict=True
+                subprogram.collectives, subprogram.operands, strict=True
             ):
                 aval: Any = var.aval
                 dims = [sizes[name] for name in self._varying_axes[var]]
                 zeros = np.broadcast_to(np.zeros((), aval.dtype), (*dims, *aval.shape))
                 contributions.append(_to_contribution(equation, zeros, len(dims)))
-            communicate(segment is self._segments[-1], contributions)
+            communicate(subprogram is self._subprograms[-1], contributions)
 
         def to_global(aval: Any, spec: PartitionSpec) -> jax.ShapeDtypeStruct:
             shape = list(aval.shape)
@@ -309,8 +309,8 @@ class SplitJaxpr:
             on_host = self._turns.find_host_outputs(jaxpr, len(intermediates))
             kept = [atom for i, atom in enumerate(outputs) if not on_host[i]]
         replies = [var for var in inputs if var in self._replies]
-        # The segments are built from the last to the first.
-        self.traces.insert(0, SegmentTrace(jaxpr, kept, replies))
+        # The subprograms are built from the last to the first.
+        self.traces.insert(0, SubprogramTrace(jaxpr, kept, replies))
 
         def run(*arrays: jax.Array, more: Any = ()) -> tuple[jax.Array, ...]:
             values = list(arrays)
@@ -352,16 +352,16 @@ def _locate(inputs: Sequence[Var], wanted: set[Var]) -> tuple[int, ...]:
     return tuple(i for i, var in enumerate(inputs) if var in wanted)
 
 
-def _run_segment(
-    segment: Segment, env: dict[Var, Any]
+def _run_subprogram(
+    subprogram: Subprogram, env: dict[Var, Any]
 ) -> tuple[Sequence[jax.Array], Sequence[jax.Array]]:
-    """Adds a segment's live values to `env`, and returns its operands and outputs."""
-    values = segment.run(*(env[var] for var in segment.inputs))
-    num_live = len(segment.live_outputs)
-    env.update(zip(segment.live_outputs, values[:num_live], strict=True))
+    """Adds a subprogram's live values to `env`, and returns operands and outputs."""
+    values = subprogram.run(*(env[var] for var in subprogram.inputs))
+    num_live = len(subprogram.live_outputs)
+    env.update(zip(subprogram.live_outputs, values[:num_live], strict=True))
     # Operands stay out of `env`: an input of the jaxpr can be an operand too, and later
-    # segments expect inputs without device dims.
-    end = num_live + len(segment.operands)
+    # subprograms expect inputs without device dims.
+    end = num_live + len(subprogram.operands)
     return values[num_live:end], values[end:]
 
 

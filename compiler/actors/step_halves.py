@@ -20,14 +20,14 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.actors.axis_analysis import inline_calls
-from diamond.compiler.actors.segment_turns import SegmentTurns, locate_layers
 from diamond.compiler.actors.split_jaxpr import (
     CommunicateFn,
-    SegmentTrace,
     SplitJaxpr,
     StartedCall,
+    SubprogramTrace,
     is_abstract,
 )
+from diamond.compiler.actors.subprogram_turns import SubprogramTurns, locate_layers
 from diamond.compiler.backend.compat import (
     compile_on_call,
     dce_jaxpr,
@@ -168,8 +168,8 @@ class StepHalves:
         join = context.frozen.join_state
         return call.map(lambda new, norms: (join(new, frozen), norms))
 
-    def trace_update_half(self, due: DueExchanges) -> list[SegmentTrace]:
-        """Returns the segments of an update. The mesh may be an abstract one."""
+    def trace_update_half(self, due: DueExchanges) -> list[SubprogramTrace]:
+        """Returns the subprograms of an update. The mesh may be an abstract one."""
         context, sizes = self.context, self._mesh.shape
         dims, tensors = [*sizes.values()], list_gradient_tensors(context.plan)
         if context.partition is not None:
@@ -263,7 +263,7 @@ class StepHalves:
         # have size 1, and means over it would be wrong.
         axis_env = [(axis.name, axis.size) for axis in self.context.plan.axes]
         make_jaxpr = jax.make_jaxpr(body, axis_env=axis_env, return_shape=True)
-        # The segments will run on this member's devices, and may use their kernels.
+        # The subprograms will run on this member's devices, and may use their kernels.
         device = self._mesh.devices.flat[0] if isinstance(self._mesh, Mesh) else None
         kind = device.device_kind if device and not self.context.partition else None
         derivatives = declare_derivatives(self.context.task.has_own_derivatives)
@@ -283,5 +283,5 @@ class StepHalves:
             mesh=self._mesh,
             num_donated=num_donated,
             in_place=in_place,
-            turns=SegmentTurns(jaxpr, layers, self._mesh) if layers else None,
+            turns=SubprogramTurns(jaxpr, layers, self._mesh) if layers else None,
         )

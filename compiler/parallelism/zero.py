@@ -302,5 +302,5 @@ def _merge_shards(shards: jax.Array, dim: int) -> jax.Array:
 def _unpack(x: jax.Array, shapes: Sequence[tuple[int, ...]]) -> Iterator[jax.Array]:
     """Splits `[..., values]` into one array `[..., *shape]` per shape."""
     ends = list(itertools.accumulate(map(math.prod, shapes)))
-    for segment, shape in zip(jnp.split(x, ends[:-1], axis=-1), shapes, strict=True):
-        yield segment.reshape(*x.shape[:-1], *shape)
+    for flat, shape in zip(jnp.split(x, ends[:-1], axis=-1), shapes, strict=True):
+        yield flat.reshape(*x.shape[:-1], *shape)

@@ -12,7 +12,7 @@ from typing import Any
 
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
-from diamond.dsl.legality.timeline import iter_segments, sort_replicas
+from diamond.dsl.legality.timeline import iter_stretches, sort_replicas
 from diamond.dsl.vocabulary import Coded, Ensemble, Expert, Population, Quorum, Scheme
 from diamond.dsl.vocabulary.queries import site_hardware
 from diamond.dsl.vocabulary.queries.experts import find_experts, find_own_experts
@@ -105,8 +105,8 @@ def make_mesh_axes(
     }
     # An axis is loose if its replicas may diverge in any phase of the run, because the
     # layout of the training state is fixed for the entire run.
-    segments = iter_segments(scheme)
-    loose_axes = {segment.axis for segment in segments if segment.is_loose}
+    stretches = iter_stretches(scheme)
+    loose_axes = {stretch.axis for stretch in stretches if stretch.is_loose}
     # The members of an ensemble or a population are never averaged.
     loose_axes |= {a.name for a, _ in iter_strategies(scheme, Ensemble, Population)}
     quorum_axes = {

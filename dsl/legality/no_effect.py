@@ -14,7 +14,7 @@ from diamond.dsl.legality.finding import (
     SchemePath,
     warn_no_effect,
 )
-from diamond.dsl.legality.timeline import get_axis_size, iter_phases, iter_segments
+from diamond.dsl.legality.timeline import get_axis_size, iter_phases, iter_stretches
 from diamond.dsl.vocabulary.base.constraints import format_number
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import (
@@ -111,8 +111,8 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
     """Warns about a two-phase all-reduce with sparse codecs, which always gather."""
     # One all-reduce phase can span several codec phases. Warn about it only once.
     reported_paths: set[SchemePath] = set()
-    for segment in iter_segments(scheme, "centralization", "compression"):
-        centralization, codec = segment.centralization, segment.compression
+    for stretch in iter_stretches(scheme, "centralization", "compression"):
+        centralization, codec = stretch.centralization, stretch.compression
         path = (*centralization.path, "algorithm")
         if (
             isinstance(centralization.term, AllReduce)
@@ -122,7 +122,7 @@ def check_two_phase(scheme: Scheme) -> Iterator[Finding]:
         ):
             reported_paths.add(path)
             yield warn_no_effect(
-                f"`algorithm = two_phase` over `{segment.axis}` has no effect on "
+                f"`algorithm = two_phase` over `{stretch.axis}` has no effect on "
                 f"`{codec.name}`, whose values are always gathered",
                 path,
                 "`auto`, the default",

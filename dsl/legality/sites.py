@@ -11,7 +11,7 @@ from dataclasses import asdict
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.timeline import (
     iter_phases,
-    iter_segments,
+    iter_stretches,
     list_optimizing_servers,
 )
 from diamond.dsl.vocabulary.centralization import AllReduce
@@ -155,17 +155,17 @@ def check_example_weights(scheme: Scheme) -> Iterator[Finding]:
 
 def check_scaffold(scheme: Scheme) -> Iterator[Finding]:
     """Requires a true mean of the replicas for SCAFFOLD."""
-    for segment in iter_segments(scheme):
-        match segment.centralization.term, segment.consistency.term:
+    for stretch in iter_stretches(scheme):
+        match stretch.centralization.term, stretch.consistency.term:
             case AllReduce(reduce), Local(correction=Scaffold()) if reduce != "mean":
                 yield Finding(
                     "D146",
-                    f"`correction = scaffold` over `{segment.axis}` needs the mean of "
+                    f"`correction = scaffold` over `{stretch.axis}` needs the mean of "
                     f"the replicas, which `reduce = {reduce}` does not compute",
-                    (*segment.consistency.path, "correction"),
+                    (*stretch.consistency.path, "correction"),
                     expected="`correction = proximal`, or `reduce = mean`",
                     help="change either setting",
-                    labels=(((*segment.centralization.path, "reduce"), "here"),),
+                    labels=(((*stretch.centralization.path, "reduce"), "here"),),
                 )
 
 

@@ -2,12 +2,12 @@
 
 A replica axis has three *clauses*: centralization, consistency and compression. The
 value of a clause is a *term*, such as `local(every = 8)`, or a schedule of terms. A
-*phase* is the step range of one term. A *segment* is a step range in which none of
+*phase* is the step range of one term. A *stretch* is a step range in which none of
 several clauses changes, which lets a rule compare terms that are active together:
 
     consistency   | synchronous | local             |
     compression   | none                | int8      |
-    segments      | 0           | 1     | 2         |
+    stretches     | 0           | 1     | 2         |
 
 Axes that the mesh does not declare are skipped. `check_unknown_axes` reports them.
 """
@@ -64,7 +64,7 @@ class ClausePhase:
 
 
 @record
-class Segment:
+class Stretch:
     """A step range in which the selected clauses of one axis are constant.
 
     Only the selected clauses can be read, because the others may change in the range.
@@ -128,7 +128,7 @@ class Segment:
         return self.algorithm.path, f"`{self.axis}` is `{self.algorithm.name}` here"
 
     def outlasts(self, num_steps: int) -> bool:
-        """Whether the segment starts within a run and extends past its end."""
+        """Whether the stretch starts within a run and extends past its end."""
         return self.start < num_steps and (self.stop is None or self.stop > num_steps)
 
     def format_steps(self) -> str:
@@ -188,7 +188,7 @@ def iter_phases(
                 yield phase, phase.term
 
 
-def list_segments(replicas: Replicas, *clauses: str) -> list[Segment]:
+def list_stretches(replicas: Replicas, *clauses: str) -> list[Stretch]:
     """Splits the steps of an axis wherever one of the given clauses changes.
 
     The default clauses are centralization and consistency, which determine what an axis
@@ -198,22 +198,22 @@ def list_segments(replicas: Replicas, *clauses: str) -> list[Segment]:
         >>> from diamond.dsl.vocabulary import Int8, NoCompression, Scheduled
         >>> codec = Scheduled(((NoCompression(), 5), (Int8(), None)))
         >>> site = Replicas("site", compression=codec)
-        >>> segments = list_segments(site, "consistency", "compression")
-        >>> [segment.format_steps() for segment in segments]
+        >>> stretches = list_stretches(site, "consistency", "compression")
+        >>> [stretch.format_steps() for stretch in stretches]
         ['from step 0 to 4', 'from step 5 on']
     """
     clauses = clauses or ("centralization", "consistency")
     schedules = {clause: list_clause_phases(replicas, clause) for clause in clauses}
     starts = sorted({phase.start for phases in schedules.values() for phase in phases})
-    segments = []
+    stretches = []
     for start, stop in zip_longest(starts, starts[1:]):
         # Phases are in order: the last one that has begun is active.
         active_phases = {
             clause: next(phase for phase in reversed(phases) if phase.start <= start)
             for clause, phases in schedules.items()
         }
-        segments.append(Segment(replicas.axis, start, stop, active_phases))
-    return segments
+        stretches.append(Stretch(replicas.axis, start, stop, active_phases))
+    return stretches
 
 
 def iter_phase_changes(
@@ -224,27 +224,27 @@ def iter_phase_changes(
         yield from pairwise(list_clause_phases(replicas, clause))
 
 
-def iter_segments(scheme: Scheme, *clauses: str) -> Iterator[Segment]:
-    """Yields the `list_segments` of every replica axis of the mesh."""
+def iter_stretches(scheme: Scheme, *clauses: str) -> Iterator[Stretch]:
+    """Yields the `list_stretches` of every replica axis of the mesh."""
     for replicas in sort_replicas(scheme):
-        yield from list_segments(replicas, *clauses)
+        yield from list_stretches(replicas, *clauses)
 
 
 def list_optimizing_servers(scheme: Scheme) -> list[ClausePhase]:
     """Returns the phases in which a parameter server runs the optimizer."""
     phases = {
-        segment.centralization.path: segment.centralization
-        for segment in iter_segments(scheme)
-        if optimizes_at_server(segment.centralization.term, segment.consistency.term)
+        stretch.centralization.path: stretch.centralization
+        for stretch in iter_stretches(scheme)
+        if optimizes_at_server(stretch.centralization.term, stretch.consistency.term)
     }
     return list(phases.values())
 
 
-def iter_nested_segments(scheme: Scheme) -> Iterator[tuple[Segment, Segment]]:
-    """Yields `(outer, inner)` segments of two axes that share a step."""
-    timelines = [list_segments(block) for block in sort_replicas(scheme)]
+def iter_nested_stretches(scheme: Scheme) -> Iterator[tuple[Stretch, Stretch]]:
+    """Yields `(outer, inner)` stretches of two axes that share a step."""
+    timelines = [list_stretches(block) for block in sort_replicas(scheme)]
     for outer, inner in combinations(timelines, 2):
-        # Both lists tile the run in step order, so advancing whichever segment ends
+        # Both lists tile the run in step order, so advancing whichever stretch ends
         # first visits every overlapping pair in linear time.
         i, j = 0, 0
         while i < len(outer) and j < len(inner):

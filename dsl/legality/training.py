@@ -22,7 +22,7 @@ from diamond.dsl.legality.finding import (
 from diamond.dsl.legality.timeline import (
     ClausePhase,
     iter_phases,
-    iter_segments,
+    iter_stretches,
     list_optimizing_servers,
 )
 from diamond.dsl.vocabulary.compression import Dgc, OneBit, TileTopK
@@ -235,11 +235,11 @@ def _check_gradient_norm(scheme: Scheme, name: str) -> Iterator[Finding]:
     for phase, _ in iter_phases(scheme, OneBit):
         reason = "it exchanges Adam's momentum, not gradients"
         yield _report_norm_conflict(name, phase, reason, alternative="sign")
-    for segment in iter_segments(scheme, *CLAUSES):
-        codec = segment.compression.term
+    for stretch in iter_stretches(scheme, *CLAUSES):
+        codec = stretch.compression.term
         # A sparse codec accumulates unsent gradients in its error-feedback residual.
         if (
-            segment.exchanges_gradients
+            stretch.exchanges_gradients
             and isinstance(codec, ACCUMULATING_CODECS)
             and get_feedback(codec) is not False
             and not (isinstance(codec, TileTopK) and codec.density == 1)
@@ -248,7 +248,7 @@ def _check_gradient_norm(scheme: Scheme, name: str) -> Iterator[Finding]:
                 "it sends the accumulated gradients of many steps at once, which "
                 f"{'clipping' if name == 'clip' else 'skipping'} would mostly discard"
             )
-            yield _report_norm_conflict(name, segment.compression, reason, "int8")
+            yield _report_norm_conflict(name, stretch.compression, reason, "int8")
 
 
 def _report_norm_conflict(

@@ -24,7 +24,6 @@ import numpy as np
 
 from diamond.compiler.actors.collectives import Contribution, loop_back
 from diamond.compiler.actors.island import Group, Island
-from diamond.compiler.actors.segment_turns import locate_layers
 from diamond.compiler.actors.split_jaxpr import CommunicateFn, SplitJaxpr, StartedCall
 from diamond.compiler.actors.stages.cut import StagePart
 from diamond.compiler.actors.stages.delayed import (
@@ -43,6 +42,7 @@ from diamond.compiler.actors.stages.update import (
     make_update,
     split_state,
 )
+from diamond.compiler.actors.subprogram_turns import locate_layers
 from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.backend.compat import compile_on_call, get_compiler_options
 from diamond.compiler.passes.run_passes import WholeModel

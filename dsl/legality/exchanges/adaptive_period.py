@@ -14,7 +14,11 @@ from diamond.dsl.legality.finding import (
     SchemePath,
     suggest_multiple,
 )
-from diamond.dsl.legality.timeline import ClausePhase, iter_nested_segments, iter_phases
+from diamond.dsl.legality.timeline import (
+    ClausePhase,
+    iter_nested_stretches,
+    iter_phases,
+)
 from diamond.dsl.vocabulary.centralization import Gossip
 from diamond.dsl.vocabulary.compression import Gradiveq
 from diamond.dsl.vocabulary.consistency import ByLoss, ByRate, Local, Scaffold
@@ -126,7 +130,7 @@ def _iter_rate_conflicts(scheme: Scheme, rule: Local) -> Iterator[Conflict]:
 def _check_marks(scheme: Scheme, phase: ClausePhase, longest: int) -> Iterator[Finding]:
     """Requires outer exchanges and the end of the phase to fall on marks."""
     path = (*phase.path, "adaptive", "longer")
-    for outer, inner in iter_nested_segments(scheme):
+    for outer, inner in iter_nested_stretches(scheme):
         if inner.consistency.path != phase.path or outer.period is None:
             continue
         if outer.period % longest or (outer.consistency.start - phase.start) % longest:

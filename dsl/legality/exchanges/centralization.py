@@ -4,8 +4,8 @@ The `centralization` clause of a scheme selects all-reduce, a parameter server o
 gossip. Each supports only some consistency rules (`synchronous`, `local`, ...)
 and some numbers of *members*, the replicas along the axis.
 
-Clauses can change during a run, so checks iterate over *segments*: step ranges in which
-the relevant clauses are constant.
+Clauses can change during a run, so checks iterate over *stretches*: step ranges in
+which the relevant clauses are constant.
 """
 
 import math
@@ -15,9 +15,9 @@ from typing import NamedTuple
 from diamond.dsl.legality.finding import Finding, SchemePath, join_term_names
 from diamond.dsl.legality.timeline import (
     get_axis_size,
-    iter_nested_segments,
+    iter_nested_stretches,
     iter_phases,
-    iter_segments,
+    iter_stretches,
 )
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.consistency import (
@@ -83,8 +83,8 @@ class Restriction(NamedTuple):
 
 def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
     """Rejects consistency rules that the centralization does not support."""
-    for segment in iter_segments(scheme):
-        centralization, consistency = segment.centralization, segment.consistency
+    for stretch in iter_stretches(scheme):
+        centralization, consistency = stretch.centralization, stretch.consistency
         restriction = _find_rule_restriction(centralization.term)
         if restriction is None or isinstance(consistency.term, Auto):
             continue
@@ -100,7 +100,7 @@ def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
                 )
             yield Finding(
                 "D054",
-                f"`{consistency.name}` over `{segment.axis}` cannot be combined with "
+                f"`{consistency.name}` over `{stretch.axis}` cannot be combined with "
                 f"`{restriction.setting}`: {restriction.reason}",
                 consistency.path,
                 expected=join_term_names(CONSISTENCY, restriction.allowed),
@@ -111,8 +111,8 @@ def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
 
 def check_local_under_gossip(scheme: Scheme) -> Iterator[Finding]:
     """Rejects arguments of `local` that need the mean of all replicas."""
-    for segment in iter_segments(scheme):
-        gossip, local = segment.centralization, segment.consistency
+    for stretch in iter_stretches(scheme):
+        gossip, local = stretch.centralization, stretch.consistency
         if not (isinstance(gossip.term, Gossip) and isinstance(local.term, Local)):
             continue
         for argument, value in GOSSIP_LOCAL_ARGUMENTS.items():
@@ -132,9 +132,9 @@ def check_local_under_gossip(scheme: Scheme) -> Iterator[Finding]:
 
 def check_outer_gain(scheme: Scheme) -> Iterator[Finding]:
     """Warns of an outer optimizer that can drive gossiping neighbours apart."""
-    for segment in iter_segments(scheme):
-        size = get_axis_size(scheme, segment.axis)
-        match segment.centralization.term, segment.consistency.term:
+    for stretch in iter_stretches(scheme):
+        size = get_axis_size(scheme, stretch.axis)
+        match stretch.centralization.term, stretch.consistency.term:
             case (
                 Gossip(topology="ring" | "chain" as topology),
                 Local(outer=Nesterov() | SlowMo() | Bmuf() as outer),
@@ -145,21 +145,21 @@ def check_outer_gain(scheme: Scheme) -> Iterator[Finding]:
                 if gain > MAX_RING_GAIN:
                     yield Finding(
                         "D220",
-                        f"the outer optimizer over `{segment.axis}` can drive the "
+                        f"the outer optimizer over `{stretch.axis}` can drive the "
                         f"neighbours of a {topology} apart: its `lr / (1 - momentum)` "
                         f"is {gain:.3g}",
-                        (*segment.consistency.path, "outer"),
+                        (*stretch.consistency.path, "outer"),
                         expected=f"at most {MAX_RING_GAIN}",
                         help="lower its `momentum`, or use `topology = exponential`",
-                        labels=(segment.centralization.label,),
+                        labels=(stretch.centralization.label,),
                         severity="warning",
                     )
 
 
 def check_stale_server(scheme: Scheme) -> Iterator[Finding]:
     """Rejects what a parameter server cannot do under `stale_synchronous`."""
-    for segment in iter_segments(scheme):
-        server, rule = segment.centralization, segment.consistency
+    for stretch in iter_stretches(scheme):
+        server, rule = stretch.centralization, stretch.consistency
         if not isinstance(server.term, ParameterServer):
             continue
         if not isinstance(rule.term, StaleSynchronous):
@@ -283,7 +283,7 @@ def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
     Gradients are reduced from the innermost axis outwards, and the server consumes them
     in its optimizer update before an outer axis could average them.
     """
-    for outer, inner in iter_nested_segments(scheme):
+    for outer, inner in iter_nested_stretches(scheme):
         server = inner.centralization
         is_optimizing = optimizes_at_server(server.term, inner.consistency.term)
         if is_optimizing and outer.exchanges_gradients:

@@ -16,7 +16,7 @@ from diamond.dsl.legality.finding import (
     label_size,
     warn_no_effect,
 )
-from diamond.dsl.legality.timeline import iter_segments, iter_zero_codecs
+from diamond.dsl.legality.timeline import iter_stretches, iter_zero_codecs
 from diamond.dsl.vocabulary.base.arguments import find_field
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.compression import (
@@ -56,8 +56,8 @@ VOTES_LACK_MAGNITUDE = "the error of a vote has no magnitude"
 
 def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
     """Rejects codecs, or error feedback, that the centralization cannot reduce."""
-    for segment in iter_segments(scheme, "centralization", "compression"):
-        centralization, codec = segment.centralization, segment.compression
+    for stretch in iter_stretches(scheme, "centralization", "compression"):
+        centralization, codec = stretch.centralization, stretch.compression
         restriction = _find_codec_restriction(centralization.term, codec.term)
         if restriction is None or isinstance(codec.term, Auto):
             continue
@@ -150,8 +150,8 @@ def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
 
     1-bit Adam is stricter still and requires fully synchronous training.
     """
-    for segment in iter_segments(scheme, "consistency", "compression"):
-        consistency, codec = segment.consistency, segment.compression
+    for stretch in iter_stretches(scheme, "consistency", "compression"):
+        consistency, codec = stretch.consistency, stretch.compression
         if isinstance(consistency.term, Auto):
             continue
         if isinstance(codec.term, OneBit) and not isinstance(
@@ -187,12 +187,12 @@ def check_feedback(scheme: Scheme) -> Iterator[Finding]:
     keep`, under which the parameters themselves hold what was not sent.
     """
     codecs = [
-        segment.compression
-        for segment in iter_segments(
+        stretch.compression
+        for stretch in iter_stretches(
             scheme, "centralization", "consistency", "compression"
         )
-        if not _forbids_feedback(segment.centralization.term)
-        and getattr(segment.consistency.term, "unsent", None) != "keep"
+        if not _forbids_feedback(stretch.centralization.term)
+        and getattr(stretch.consistency.term, "unsent", None) != "keep"
     ]
     codecs += [
         codec

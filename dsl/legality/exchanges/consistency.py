@@ -5,7 +5,7 @@ The `consistency` clause of a mesh axis selects when its replicas exchange. With
 steps. These checks ensure that the periods line up with nested axes, with the *phases*
 of a schedule, and with the end of the run.
 
-A *segment* is a step range in which an axis's settings are constant.
+A *stretch* is a step range in which an axis's settings are constant.
 """
 
 from collections.abc import Iterator
@@ -18,10 +18,10 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
 )
 from diamond.dsl.legality.timeline import (
-    Segment,
-    iter_nested_segments,
+    Stretch,
+    iter_nested_stretches,
     iter_phases,
-    iter_segments,
+    iter_stretches,
 )
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.queries.traits import is_streaming
@@ -34,7 +34,7 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
     At any other step the inner replicas differ, and each would get a different result
     from the outer exchange.
     """
-    for outer, inner in iter_nested_segments(scheme):
+    for outer, inner in iter_nested_stretches(scheme):
         # An axis that exchanges gradients has no period.
         if outer.period is None or inner.period is None:
             continue
@@ -75,20 +75,20 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
             )
 
 
-def _describe_period(segment: Segment) -> tuple[str, SchemePath]:
+def _describe_period(stretch: Stretch) -> tuple[str, SchemePath]:
     """Returns a description of an axis's period and the path that sets it.
 
     If the rule has no `every`, the period comes from gossip, which mixes at every step.
     """
-    if not segment.has_explicit_period:
-        return f"`gossip` at every step over `{segment.axis}`", segment.algorithm.path
-    path = (*segment.consistency.path, "every")
-    return f"`every = {segment.period}` over `{segment.axis}`", path
+    if not stretch.has_explicit_period:
+        return f"`gossip` at every step over `{stretch.axis}`", stretch.algorithm.path
+    path = (*stretch.consistency.path, "every")
+    return f"`every = {stretch.period}` over `{stretch.axis}`", path
 
 
 def check_averaged_states(scheme: Scheme) -> Iterator[Finding]:
     """Rejects averaging an optimizer state that an inner axis has just reset."""
-    for outer, inner in iter_nested_segments(scheme):
+    for outer, inner in iter_nested_stretches(scheme):
         match outer.consistency.term, inner.consistency.term:
             case Local(state="average"), Local(state="reset"):
                 yield Finding(
@@ -127,12 +127,12 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
     Fragmented and delayed exchanges are handled by `streaming.check_last_fragments`.
     """
     num_steps = scheme.train.steps
-    for segment in iter_segments(scheme):
-        phase, period = segment.consistency, segment.period
+    for stretch in iter_stretches(scheme):
+        phase, period = stretch.consistency, stretch.period
         num_remaining = num_steps - phase.start
         if period is None or is_streaming(phase.term):
             continue
-        if not segment.outlasts(num_steps) or num_remaining % period == 0:
+        if not stretch.outlasts(num_steps) or num_remaining % period == 0:
             continue
         if period > num_remaining:
             yield Finding(
@@ -145,7 +145,7 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
                 labels=(RUN_LENGTH_LABEL,),
                 severity="warning",
             )
-        elif isinstance(segment.algorithm.term, Local):
+        elif isinstance(stretch.algorithm.term, Local):
             # Only `local` without gossip makes the replicas equal at an exchange, so
             # only then does it help to end on one.
             num_trailing = num_remaining % period
@@ -166,8 +166,8 @@ def check_run_end(scheme: Scheme) -> Iterator[Finding]:
 
 def check_local_every_step(scheme: Scheme) -> Iterator[Finding]:
     """Warns about plain `local(every = 1)`, where `synchronous` was probably meant."""
-    for segment in iter_segments(scheme):
-        phase = segment.algorithm
+    for stretch in iter_stretches(scheme):
+        phase = stretch.algorithm
         if phase.term == Local(every=1):
             yield Finding(
                 "D064",

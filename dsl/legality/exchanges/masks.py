@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, PathLabel, SchemePath
-from diamond.dsl.legality.timeline import Segment, iter_phases, iter_segments
+from diamond.dsl.legality.timeline import Stretch, iter_phases, iter_stretches
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import Int8
 from diamond.dsl.vocabulary.consistency import ByLoss, Local
@@ -106,10 +106,10 @@ def check_masked_traffic(
         )
 
 
-def _iter_site_segments(scheme: Scheme) -> Iterator[Segment]:
+def _iter_site_stretches(scheme: Scheme) -> Iterator[Stretch]:
     """Yields each range of steps in which the sites' exchange keeps its settings."""
-    segments = iter_segments(scheme, *CLAUSES)
-    return (segment for segment in segments if segment.axis == scheme.mesh[0].name)
+    stretches = iter_stretches(scheme, *CLAUSES)
+    return (stretch for stretch in stretches if stretch.axis == scheme.mesh[0].name)
 
 
 def _iter_clause_conflicts(scheme: Scheme) -> Iterator[_Conflict]:
@@ -117,11 +117,11 @@ def _iter_clause_conflicts(scheme: Scheme) -> Iterator[_Conflict]:
     if axis.size > MAX_SITES:
         reason = f"they have room for {MAX_SITES} sites, not {axis.size:,}"
         yield reason, ("mesh", axis.name), "use fewer sites"
-    for segment in _iter_site_segments(scheme):
-        topology, codec = segment.centralization, segment.compression
+    for stretch in _iter_site_stretches(scheme):
+        topology, codec = stretch.centralization, stretch.compression
         term, path = topology.term, topology.path
         if not (isinstance(term, AllReduce) and term.masked):
-            reason = f"not {segment.format_steps()}"
+            reason = f"not {stretch.format_steps()}"
             yield reason, path, "use `allreduce(masked = true)` in every phase"
         elif term.reduce != "mean":
             reason = f"`reduce = {term.reduce}` has to see each site's update"
@@ -149,10 +149,10 @@ def _iter_differing_models(scheme: Scheme) -> Iterator[_Conflict]:
     Such an evaluation would need each site's own model, which the masks must hide.
     """
     train, need = scheme.train, "so an evaluation would need each site's own model"
-    for segment in _iter_site_segments(scheme):
-        phase, period = segment.consistency, segment.period or 1
+    for stretch in _iter_site_stretches(scheme):
+        phase, period = stretch.consistency, stretch.period or 1
         # `own_rules.py` refuses a plugin's rule.
-        if not segment.is_loose or isinstance(phase.term, PluginRule):
+        if not stretch.is_loose or isinstance(phase.term, PluginRule):
             continue
         if not isinstance(phase.term, Local) or is_streaming(phase.term):
             reason = f"this `{phase.name}` never makes the sites' models equal, {need}"
@@ -175,8 +175,8 @@ def _iter_plain_statistics(scheme: Scheme) -> Iterator[_Conflict]:
     if is_balanced and has_private_files(scheme):
         reason = "`weights = balanced` sends each site's count of each class"
         yield reason, ("train", "loss"), "give the weights as a list of numbers"
-    for segment in _iter_site_segments(scheme):
-        phase = segment.consistency
+    for stretch in _iter_site_stretches(scheme):
+        phase = stretch.consistency
         if isinstance(phase.term, Local) and isinstance(phase.term.adaptive, ByLoss):
             reason = "`by_loss` sends each site's loss"
             yield reason, (*phase.path, "adaptive"), "use `by_rate`"

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from diamond.dsl.legality.finding import Finding, SchemePath
-from diamond.dsl.legality.timeline import Segment, iter_nested_segments, iter_segments
+from diamond.dsl.legality.timeline import Stretch, iter_nested_stretches, iter_stretches
 from diamond.dsl.vocabulary import AllReduce, Gossip, Local, Quorum, Scheme
 from diamond.dsl.vocabulary.plugins import PluginRule
 
@@ -19,8 +19,8 @@ class _Conflict(NamedTuple):
 
 def check_own_rules(scheme: Scheme) -> Iterator[Finding]:
     """Checks the delay of each rule from `@diamond.rule`, and what it stands beside."""
-    for segment in iter_segments(scheme):
-        phase = segment.consistency
+    for stretch in iter_stretches(scheme):
+        phase = stretch.consistency
         rule = phase.term
         if not isinstance(rule, PluginRule):
             continue
@@ -33,7 +33,7 @@ def check_own_rules(scheme: Scheme) -> Iterator[Finding]:
                 expected=f"at most {rule.every}",
                 help="lower `delay`, or raise `every`",
             )
-        for conflict in _iter_conflicts(scheme, segment, rule):
+        for conflict in _iter_conflicts(scheme, stretch, rule):
             yield Finding(
                 "D230",
                 f"`{phase.name}`, a plugin's rule, cannot be combined with "
@@ -45,10 +45,10 @@ def check_own_rules(scheme: Scheme) -> Iterator[Finding]:
 
 
 def _iter_conflicts(
-    scheme: Scheme, segment: Segment, rule: PluginRule
+    scheme: Scheme, stretch: Stretch, rule: PluginRule
 ) -> Iterator[_Conflict]:
-    path = segment.centralization.path
-    match segment.centralization.term:
+    path = stretch.centralization.path
+    match stretch.centralization.term:
         case AllReduce(masked=True):
             reason = "nothing shows that the sum of its messages hides a site's own"
             yield _Conflict("`masked = true`", path, reason)
@@ -65,11 +65,11 @@ def _iter_conflicts(
         if isinstance(block.redundancy, Quorum):
             reason = "a late replica misses rounds, which the rule's state may count on"
             yield _Conflict("`quorum`", ("replicas", block.axis, "redundancy"), reason)
-    for outer, inner in iter_nested_segments(scheme):
-        if inner.consistency == segment.consistency and outer.period is not None:
+    for outer, inner in iter_nested_stretches(scheme):
+        if inner.consistency == stretch.consistency and outer.period is not None:
             reason = "that axis would move the parameters without the rule's knowledge"
             other = outer.algorithm
-        elif outer.consistency == segment.consistency and inner.period is not None:
+        elif outer.consistency == stretch.consistency and inner.period is not None:
             if isinstance(inner.algorithm.term, Local) and not rule.delay:
                 continue
             reason = "those replicas may differ when the rule sends or receives"

@@ -11,7 +11,7 @@ from itertools import product
 from diamond.dsl.legality.finding import RUN_LENGTH_LABEL, Finding
 from diamond.dsl.legality.timeline import (
     ClausePhase,
-    iter_nested_segments,
+    iter_nested_stretches,
     iter_phase_changes,
     iter_phases,
     list_block_phases,
@@ -36,7 +36,7 @@ def check_axis_nesting(scheme: Scheme) -> Iterator[Finding]:
     The inner replicas hold different parameters, so the mean of their gradients is not
     the gradient at any replica.
     """
-    for outer, inner in iter_nested_segments(scheme):
+    for outer, inner in iter_nested_stretches(scheme):
         if outer.exchanges_gradients and inner.is_loose:
             yield Finding(
                 "D045",

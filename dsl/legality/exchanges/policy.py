@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from diamond.dsl.diagnostics.wording import format_count, join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, report_violation
-from diamond.dsl.legality.timeline import Segment, iter_segments
+from diamond.dsl.legality.timeline import Stretch, iter_stretches
 from diamond.dsl.legality.training import get_batch_size, list_batch_axes
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import ByLoss, Local
@@ -33,24 +33,24 @@ from diamond.dsl.vocabulary.training import Train
 
 def check_exchanges(scheme: Scheme, policy: Policy, axis: Axis) -> Iterator[Finding]:
     """Checks the exchanges and evaluations in each phase of the axis between sites."""
-    for segment in iter_segments(scheme, *CLAUSES):
-        if segment.axis == axis.name:
-            yield from _check_segment(scheme, policy, segment, axis.size)
-            yield from _check_evaluations(scheme, policy, segment, axis.size)
+    for stretch in iter_stretches(scheme, *CLAUSES):
+        if stretch.axis == axis.name:
+            yield from _check_stretch(scheme, policy, stretch, axis.size)
+            yield from _check_evaluations(scheme, policy, stretch, axis.size)
 
 
-def _check_segment(
-    scheme: Scheme, policy: Policy, segment: Segment, num_sites: int
+def _check_stretch(
+    scheme: Scheme, policy: Policy, stretch: Stretch, num_sites: int
 ) -> Iterator[Finding]:
     """Requires enough steps and examples between exchanges, and a listed codec."""
-    period = segment.period or 1  # Gradients are exchanged at every step.
-    period_path = segment.consistency.path
-    if segment.has_explicit_period:
+    period = stretch.period or 1  # Gradients are exchanged at every step.
+    period_path = stretch.consistency.path
+    if stretch.has_explicit_period:
         period_path += ("every",)
-    num_steps = count_update_steps(segment)
+    num_steps = count_update_steps(stretch)
     if period < policy.every:
         yield report_violation(
-            f"`{segment.consistency.name}` over `{segment.axis}` exchanges every "
+            f"`{stretch.consistency.name}` over `{stretch.axis}` exchanges every "
             f"{period} steps, but the policy allows at most one exchange every "
             f"{policy.every} steps",
             period_path,
@@ -58,10 +58,10 @@ def _check_segment(
             setting="every",
         )
     elif num_steps < policy.every:
-        is_local = isinstance(segment.consistency.term, Local)
+        is_local = isinstance(stretch.consistency.term, Local)
         settings = "`fragments` and `delay`" if is_local else "`delay`"
         yield report_violation(
-            f"with its {settings}, `{segment.consistency.name}` over `{segment.axis}` "
+            f"with its {settings}, `{stretch.consistency.name}` over `{stretch.axis}` "
             f"sends an update of {format_count(num_steps, 'step')}, but the policy "
             f"requires {policy.every}",
             period_path,
@@ -69,14 +69,14 @@ def _check_segment(
             setting="every",
         )
     if setting := _find_spacing_setting(policy):
-        longest = list_periods(segment.consistency.term)[-1]
-        yield from _check_snapshots(setting, segment, longest, scheme.train)
+        longest = list_periods(stretch.consistency.term)[-1]
+        yield from _check_snapshots(setting, stretch, longest, scheme.train)
     for setting, amount, required in _iter_shortfalls(
         scheme, policy, num_steps, num_sites
     ):
         yield report_violation(
             f"a site trains on {amount} between two exchanges over "
-            f"`{segment.axis}`, but the policy requires {required:,}",
+            f"`{stretch.axis}`, but the policy requires {required:,}",
             period_path,
             "a longer period, or a larger `batch`",
             setting,
@@ -84,22 +84,22 @@ def _check_segment(
 
     # Codecs match by type, regardless of arguments. An empty list permits all codecs.
     allowed_codecs = {type(term): term_name(term) for term in policy.compression}
-    if allowed_codecs and type(segment.compression.term) not in allowed_codecs:
+    if allowed_codecs and type(stretch.compression.term) not in allowed_codecs:
         yield report_violation(
             "the policy does not allow `compression = "
-            f"{segment.compression.name}` over `{segment.axis}`",
-            segment.compression.path,
+            f"{stretch.compression.name}` over `{stretch.axis}`",
+            stretch.compression.path,
             join_words(allowed_codecs.values()),
             setting="compression",
         )
-    rule = segment.consistency.term
+    rule = stretch.consistency.term
     needs_codec = bool(allowed_codecs) and NoCompression not in allowed_codecs
     conflict = "compression" if needs_codec else _find_spacing_setting(policy)
     if conflict and isinstance(rule, Local) and rule.state == "average":
         yield report_violation(
             "`state = average` sends the optimizer's state without compression, and a "
             "momentum reveals the latest steps",
-            (*segment.consistency.path, "state"),
+            (*stretch.consistency.path, "state"),
             "`keep` or `reset`",
             conflict,
         )
@@ -108,7 +108,7 @@ def _check_segment(
             yield report_violation(
                 f"`{moment}_moment_every` sends a moment without compression, and it "
                 "reveals the latest steps",
-                (*segment.consistency.path, f"{moment}_moment_every"),
+                (*stretch.consistency.path, f"{moment}_moment_every"),
                 "no period for a moment",
                 conflict,
             )
@@ -121,20 +121,20 @@ def _check_segment(
             yield report_violation(
                 f"`by_loss` shares a device's mean loss on {amount} but the policy "
                 f"requires {rows:,}",
-                (*segment.consistency.path, "adaptive"),
+                (*stretch.consistency.path, "adaptive"),
                 "a longer `window`, or a larger `batch`",
                 setting,
             )
 
 
-def count_update_steps(segment: Segment) -> int:
-    """Returns the fewest steps of training that an exchange of the segment reveals."""
-    rule = segment.consistency.term
+def count_update_steps(stretch: Stretch) -> int:
+    """Returns the fewest steps of training that an exchange of the stretch reveals."""
+    rule = stretch.consistency.term
     if isinstance(rule, PluginRule) and 0 < rule.delay < rule.every:
         # The rule sees the parameters twice in a period, and may send either change.
         return min(rule.delay, rule.every - rule.delay)
     if not isinstance(rule, Local):
-        return segment.period or 1
+        return stretch.period or 1
     # A merge can overwrite what was learnt during the delay. The first fragment leaves
     # after a part of the period.
     overwritten = 0 if rule.progress == "keep" else rule.delay
@@ -165,21 +165,21 @@ def _iter_shortfalls(
 
 
 def _check_evaluations(
-    scheme: Scheme, policy: Policy, segment: Segment, num_sites: int
+    scheme: Scheme, policy: Policy, stretch: Stretch, num_sites: int
 ) -> Iterator[Finding]:
     """Holds the evaluations at which replicas differ to the rules for exchanges."""
     train = scheme.train
     codecs = {type(term) for term in policy.compression}
-    for name, step in _list_evaluations(train, segment):
+    for name, step in _list_evaluations(train, stretch):
         if replicas_agree_after(scheme, step):
             continue
         subject = f"the evaluation after step {step:,} averages the sites' models"
         path, way_out = ("train", name), "a step that ends with an exchange"
         if train.average is not None:
             path, way_out = ("train", "average"), "no `average`"
-        algorithm = segment.algorithm.term
+        algorithm = stretch.algorithm.term
         if not isinstance(algorithm, Local) or is_streaming(algorithm):
-            way_out = f"plain `local` over `{segment.axis}`"
+            way_out = f"plain `local` over `{stretch.axis}`"
         if codecs and NoCompression not in codecs:
             yield report_violation(
                 f"{subject} without compression, which the policy does not allow",
@@ -188,8 +188,8 @@ def _check_evaluations(
                 setting="compression",
             )
             codecs = set()  # Once is enough.
-        num_steps = _count_evaluated_steps(train, segment, step)
-        if num_steps >= count_update_steps(segment):
+        num_steps = _count_evaluated_steps(train, stretch, step)
+        if num_steps >= count_update_steps(stretch):
             continue  # Checked with the exchanges.
         shortfalls = list(_iter_shortfalls(scheme, policy, num_steps, num_sites))
         if num_steps < policy.every:
@@ -205,7 +205,7 @@ def _check_evaluations(
             return
 
 
-def _list_evaluations(train: Train, segment: Segment) -> list[tuple[str, int]]:
+def _list_evaluations(train: Train, stretch: Stretch) -> list[tuple[str, int]]:
     """Returns the settings and steps of the evaluations that stand for all others.
 
     Durations in epochs are skipped. They are checked again once they are in steps.
@@ -213,20 +213,20 @@ def _list_evaluations(train: Train, segment: Segment) -> list[tuple[str, int]]:
     end = math.inf if isinstance(train.steps, DataLength) else train.steps
     evaluations = []
     if train.evaluate is not None and not isinstance(train.evaluate, DataLength):
-        # If the replicas agree at two in a row, they agree at all of the segment.
-        first = (segment.start // train.evaluate + 1) * train.evaluate
+        # If the replicas agree at two in a row, they agree at all of the stretch.
+        first = (stretch.start // train.evaluate + 1) * train.evaluate
         steps = (first, first + train.evaluate)
         evaluations += [("evaluate", step) for step in steps if step < end]
     if not isinstance(train.steps, DataLength):
         evaluations.append(("steps", train.steps))
-    stop = segment.stop or math.inf
-    return [(name, step) for name, step in evaluations if segment.start < step <= stop]
+    stop = stretch.stop or math.inf
+    return [(name, step) for name, step in evaluations if stretch.start < step <= stop]
 
 
-def _count_evaluated_steps(train: Train, segment: Segment, step: int) -> int:
+def _count_evaluated_steps(train: Train, stretch: Stretch, step: int) -> int:
     """Returns the fewest steps between an evaluated model and one that others know."""
-    rule, period = segment.consistency.term, segment.period or 1
-    elapsed = step - segment.consistency.start
+    rule, period = stretch.consistency.term, stretch.period or 1
+    elapsed = step - stretch.consistency.start
     gaps = [elapsed % period or period]
     if isinstance(rule, Local) and is_streaming(rule):
         gaps, interval = [elapsed], max(1, period // rule.fragments)
@@ -248,7 +248,7 @@ def _count_evaluated_steps(train: Train, segment: Segment, step: int) -> int:
 
 
 def _check_snapshots(
-    setting: str, segment: Segment, period: int, train: Train
+    setting: str, stretch: Stretch, period: int, train: Train
 ) -> Iterator[Finding]:
     """Requires evaluations and checkpoints to coincide with exchanges.
 
@@ -256,7 +256,7 @@ def _check_snapshots(
     """
     expected = f"a multiple of {period} steps"
     # A rule counts its period from the start of its phase, not from step 0.
-    start = segment.consistency.start
+    start = stretch.consistency.start
     is_shifted = start % period != 0
     if is_shifted:
         expected += f", also for the start of the phase at step {start}"
@@ -267,7 +267,7 @@ def _check_snapshots(
         if is_shifted or isinstance(every, DataLength) or every % period != 0:
             yield report_violation(
                 f"`{name}` would expose a site's parameters between two exchanges over "
-                f"`{segment.axis}`",
+                f"`{stretch.axis}`",
                 ("train", name),
                 expected,
                 setting,

@@ -19,9 +19,9 @@ from diamond.dsl.legality.finding import (
 )
 from diamond.dsl.legality.timeline import (
     ClausePhase,
-    Segment,
+    Stretch,
     iter_phases,
-    iter_segments,
+    iter_stretches,
 )
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import Gradiveq, NoCompression, PowerSgd, TopK
@@ -85,15 +85,15 @@ def check_faulty(scheme: Scheme) -> Iterator[Finding]:
 
 def check_robust_clauses(scheme: Scheme) -> Iterator[Finding]:
     """Checks the compression and consistency that are active beside a robust mean."""
-    for segment in iter_segments(scheme, *CLAUSES):
-        term = segment.centralization.term
+    for stretch in iter_stretches(scheme, *CLAUSES):
+        term = stretch.centralization.term
         if isinstance(term, AllReduce) and term.is_robust:
-            yield from _check_codec(segment, term.reduce)
-            yield from _check_agreement(segment, scheme.train)
+            yield from _check_codec(stretch, term.reduce)
+            yield from _check_agreement(stretch, scheme.train)
 
 
-def _check_codec(segment: Segment, reduce: str) -> Iterator[Finding]:
-    codec = segment.compression
+def _check_codec(stretch: Stretch, reduce: str) -> Iterator[Finding]:
+    codec = stretch.compression
     allowed = (NoCompression, *BLOCKWISE_CODECS, *[TopK] * (reduce == "clipped"))
     is_own = isinstance(codec.term, PluginCodec)
     if isinstance(codec.term, (*allowed, Auto)) and not is_own:
@@ -116,33 +116,33 @@ def _check_codec(segment: Segment, reduce: str) -> Iterator[Finding]:
         codec.path,
         expected=join_term_names(COMPRESSION, allowed),
         help=advice,
-        labels=(_label(segment.centralization),),
+        labels=(_label(stretch.centralization),),
         is_unbuilt=is_unbuilt,
     )
 
 
-def _check_agreement(segment: Segment, train: Train) -> Iterator[Finding]:
-    for path, advice in _iter_disagreements(segment, train):
+def _check_agreement(stretch: Stretch, train: Train) -> Iterator[Finding]:
+    for path, advice in _iter_disagreements(stretch, train):
         yield Finding(
             "D202",
-            f"with this `{path[-1]}`, a faulty member of `{segment.axis}` could bypass "
+            f"with this `{path[-1]}`, a faulty member of `{stretch.axis}` could bypass "
             f"the robust mean: {_PLAIN_MEAN}",
             path,
             help=advice,
-            labels=(_label(segment.centralization),),
+            labels=(_label(stretch.centralization),),
             is_unbuilt=True,
         )
 
 
 def _iter_disagreements(
-    segment: Segment, train: Train
+    stretch: Stretch, train: Train
 ) -> Iterator[tuple[SchemePath, str]]:
     """Yields each setting that reads the replicas while they differ, and a way out.
 
     Under `local`, the replicas differ between exchanges. Whatever reads the model then,
     such as an evaluation, takes their plain mean, which a faulty member can spoil.
     """
-    phase, rule = segment.consistency, segment.consistency.term
+    phase, rule = stretch.consistency, stretch.consistency.term
     if not isinstance(rule, Local):
         return
     argument = "adaptive" if rule.adaptive else find_streaming_argument(rule)
@@ -153,16 +153,16 @@ def _iter_disagreements(
         yield ("train", "average"), "remove `average`"
     # A duration in epochs cannot be checked yet. This rule runs again once the data is
     # open and epochs have been converted to steps.
-    if isinstance(train.steps, DataLength) or segment.start >= train.steps:
+    if isinstance(train.steps, DataLength) or stretch.start >= train.steps:
         return
-    last = min(segment.stop or train.steps, train.steps)
+    last = min(stretch.stop or train.steps, train.steps)
     if last == train.steps and (last - phase.start) % rule.every:
         end = last + (phase.start - last) % rule.every
         yield ("train", "steps"), f"end with an exchange, as `steps = {end}` does"
     if isinstance(every := train.evaluate, int):
         # Evaluations and exchanges are both periodic. If two consecutive evaluations
         # fall on an exchange, all do, so only the first two are checked.
-        steps = range((segment.start // every + 1) * every, last + 1, every)[:2]
+        steps = range((stretch.start // every + 1) * every, last + 1, every)[:2]
         if any((step - phase.start) % rule.every for step in steps):
             multiple = suggest_multiple(every, rule.every)
             yield ("train", "evaluate"), f"evaluate after exchanges: use {multiple}"

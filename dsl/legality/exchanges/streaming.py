@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from diamond.dsl.legality.arguments import compute_max_delay
 from diamond.dsl.legality.finding import RUN_LENGTH_LABEL, Finding
-from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_segments
+from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_stretches
 from diamond.dsl.vocabulary.compression import NoCompression, RandomK, TileTopK
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.phases import Auto
@@ -29,12 +29,12 @@ def check_last_fragments(scheme: Scheme) -> Iterator[Finding]:
     `delay` steps later.
     """
     num_steps = scheme.train.steps
-    for segment in iter_segments(scheme):
-        phase = segment.consistency
+    for stretch in iter_stretches(scheme):
+        phase = stretch.consistency
         local = phase.term
         if not (isinstance(local, Local) and is_streaming(local)):
             continue
-        if not segment.outlasts(num_steps):
+        if not stretch.outlasts(num_steps):
             continue
         if local.every % local.fragments or local.delay > compute_max_delay(local):
             continue  # Reported by `check_arguments`.
@@ -120,7 +120,9 @@ def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
     These are averaging or resetting the optimizer state, and any second *loose* axis,
     meaning one whose replicas may also diverge.
     """
-    loose_segments = [segment for segment in iter_segments(scheme) if segment.is_loose]
+    loose_stretches = [
+        stretch for stretch in iter_stretches(scheme) if stretch.is_loose
+    ]
     for phase, local in iter_phases(scheme, Local):
         argument = find_streaming_argument(local)
         if argument is None:
@@ -137,7 +139,7 @@ def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
                 labels=((streaming_path, "streaming here"),),
                 is_unbuilt=True,
             )
-        others = (segment for segment in loose_segments if segment.axis != phase.axis)
+        others = (stretch for stretch in loose_stretches if stretch.axis != phase.axis)
         if loose := next(others, None):
             yield Finding(
                 "D083",
@@ -159,9 +161,9 @@ def check_unsent(scheme: Scheme) -> Iterator[Finding]:
         if local.unsent != "keep":
             continue
         codecs = [
-            segment.compression
-            for segment in iter_segments(scheme, "consistency", "compression")
-            if segment.consistency.path == phase.path
+            stretch.compression
+            for stretch in iter_stretches(scheme, "consistency", "compression")
+            if stretch.consistency.path == phase.path
         ]
         # Uncompressed phases, such as a warm-up, leave nothing unsent.
         lossy = [codec for codec in codecs if not isinstance(codec.term, NoCompression)]

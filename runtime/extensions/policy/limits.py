@@ -22,7 +22,7 @@ import numpy as np
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.exchanges.policy import count_update_steps
 from diamond.dsl.legality.policy import check_data_kind
-from diamond.dsl.legality.timeline import iter_segments
+from diamond.dsl.legality.timeline import iter_stretches
 from diamond.dsl.vocabulary.data import (
     Arrays,
     Chats,
@@ -348,8 +348,8 @@ class DataLimits:
             return None
         if self.min_train_rows:  # An update has all training rows.
             return None
-        segments = [s for s in iter_segments(self.scheme) if s.axis == axis.name]
-        num_steps = min(map(count_update_steps, segments), default=1)
+        stretches = [s for s in iter_stretches(self.scheme) if s.axis == axis.name]
+        num_steps = min(map(count_update_steps, stretches), default=1)
         return num_steps * int(getattr(self.scheme.data, "batch", 0)) // axis.size
 
     def _list_model_files(self) -> list[Path]:

@@ -7,7 +7,7 @@ beyond its length. `budget.py` counts the secret samples, or *draws*, that use t
 
 import math
 
-from diamond.dsl.legality.timeline import iter_segments
+from diamond.dsl.legality.timeline import iter_stretches
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.prefetch import DEFAULT_DEPTH
@@ -83,7 +83,7 @@ def _find_crash_lengths(scheme: Scheme, is_served: bool) -> tuple[int, int]:
     """
     if not is_served:
         return 1, DEFAULT_DEPTH
-    outer = [x for x in iter_segments(scheme) if x.axis == scheme.mesh[0].name]
+    outer = [x for x in iter_stretches(scheme) if x.axis == scheme.mesh[0].name]
     period = max(x.period or 1 for x in outer)
     return period, period + max(getattr(x.consistency.term, "delay", 0) for x in outer)
 

@@ -37,7 +37,7 @@ _LONG_SECONDS = 0.02
 # The latency is timed on a chain of all-reduces, as one would mostly time its launch.
 _CHAIN_LENGTH = 16
 # Their operand has this many values for each device. gloo sends an operand in two
-# pieces for each device, and would skip the round trips of pieces that are empty.
+# segments for each device, and would skip the round trips of those that are empty.
 _CHAIN_WIDTH = 2
 # So many halvings find a bandwidth to far more than the four digits that are kept.
 _NUM_BISECTIONS = 40

@@ -3,7 +3,7 @@
 import pytest
 
 from diamond.dsl.legality import check_legality
-from diamond.dsl.legality.timeline import iter_nested_segments, list_segments
+from diamond.dsl.legality.timeline import iter_nested_stretches, list_stretches
 from diamond.dsl.vocabulary import (
     AllReduce,
     Asynchronous,
@@ -163,13 +163,13 @@ def test_the_end_of_a_run() -> None:
     assert warnings(axes({**split, **when(Local(every=7))})) == ["D063"]
 
 
-def test_segments_share_no_step_and_leave_none_out() -> None:
+def test_stretches_share_no_step_and_leave_none_out() -> None:
     site = Replicas(
         "site",
         consistency=then(SYNC, 5, Local(every=2)),
         compression=then(NoCompression(), 3, Int8(), 4, NoCompression()),
     )
-    laid = list_segments(site, "consistency", "compression")
+    laid = list_stretches(site, "consistency", "compression")
     assert [(one.start, one.stop) for one in laid] == [
         (0, 3),
         (3, 5),
@@ -184,11 +184,11 @@ def test_segments_share_no_step_and_leave_none_out() -> None:
     ]
 
 
-def test_pairs_of_segments_are_those_that_overlap() -> None:
+def test_pairs_of_stretches_are_those_that_overlap() -> None:
     scheme = axes(
         when(then(SYNC, 5, SYNC, 5, SYNC)), when(then(SYNC, 7, SYNC, 3, SYNC))
     )
     pairs = [
-        (outer.start, inner.start) for outer, inner in iter_nested_segments(scheme)
+        (outer.start, inner.start) for outer, inner in iter_nested_stretches(scheme)
     ]
     assert pairs == [(0, 0), (5, 0), (5, 7), (10, 10)]

@@ -1,14 +1,14 @@
 """Updates a replica layer by layer, when its optimizer state lives in host memory.
 
-A replica that runs in a process of its own has its update cut into *segments* at the
+A replica that runs in a process of its own has its update cut into *subprograms* at the
 points where it communicates (`split_jaxpr.py`). The setting `offload = optimizer` keeps
-the optimizer state in host memory. Each segment is then cut again into *turns*:
+the optimizer state in host memory. Each subprogram is then cut again into *turns*:
 programs that run one after another, each with only one layer's optimizer state on the
 device (`offload/turns.py`).
 
 A value belongs to a layer if it derives from that layer's optimizer state and from no
 other layer's. Such a value is computed in the layer's turn, and waits in host memory if
-a later segment needs it.
+a later subprogram needs it.
 """
 
 from collections.abc import Callable
@@ -40,8 +40,8 @@ def locate_layers(context: StepContext, state: Any) -> dict[str, list[int]]:
     return {n: [i for i, x in enumerate(labels, first) if x == n] for n in order}
 
 
-class SegmentTurns:
-    """Compiles the segments of an update as one turn for each layer.
+class SubprogramTurns:
+    """Compiles the subprograms of an update as one turn for each layer.
 
     Args:
         body: The traced update. Its first inputs are the old training state, and its
@@ -65,11 +65,11 @@ class SegmentTurns:
     def compile(
         self, run: Any, jaxpr: Jaxpr, specs: Any, num_waiting: int, num_donated: int
     ) -> Callable[..., Any]:
-        """Returns a function that computes the segment `run` in turns.
+        """Returns a function that computes the subprogram `run` in turns.
 
-        `jaxpr` is the segment's trace, and `specs` has the shardings of its inputs and
-        outputs. The first `num_waiting` outputs are kept for later segments, and the
-        first `num_donated` inputs may be overwritten.
+        `jaxpr` is the subprogram's trace, and `specs` has the shardings of its inputs
+        and outputs. The first `num_waiting` outputs are kept for later subprograms, and
+        the first `num_donated` inputs may be overwritten.
         """
         layers, mesh = self._layers, self._mesh
         outputs: Any = [v if isinstance(v, Var) else None for v in jaxpr.outvars]
@@ -99,7 +99,7 @@ class SegmentTurns:
         return call
 
     def find_host_outputs(self, jaxpr: Jaxpr, num_waiting: int) -> list[bool]:
-        """Returns for each output of a segment whether it goes to host memory."""
+        """Returns for each output of a subprogram whether it goes to host memory."""
         return [
             isinstance(v, Var) and v in (self._layers if i < num_waiting else self._new)
             for i, v in enumerate(jaxpr.outvars)
