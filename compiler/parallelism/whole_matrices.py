@@ -176,7 +176,7 @@ class ParamLayout:
 def _all_to_all(
     group: DeviceGroup, x: jax.Array, split_dim: int, concat_dim: int
 ) -> jax.Array:
-    # XLA's CPU compiler (jax 0.10.2) simplifies each device's piece by itself, and then
+    # XLA's CPU compiler (jax 0.10.2) simplifies each device's part by itself, and then
     # rejects its own program if the zeros get another memory layout than the matrices.
     return group.all_to_all(jax.lax.optimization_barrier(x), split_dim, concat_dim)
 

@@ -126,7 +126,7 @@ class CachedAttention:
 
     @property
     def size(self) -> int:
-        """The number of pieces of `count` tokens that cover the cache.
+        """The number of groups of `count` tokens that cover the cache.
 
         In a real `SequenceGroup`, `size` is the number of devices that share the
         sequence. The model multiplies it by the number of tokens that it holds, to

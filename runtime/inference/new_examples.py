@@ -295,8 +295,8 @@ def _read_table(
         match_columns,
         read_strings,
     )
-    from diamond.runtime.extensions.tables.files.pieces import make_exact
     from diamond.runtime.extensions.tables.files.reading import Reading, open_new_rows
+    from diamond.runtime.extensions.tables.files.slabs import make_exact
     from diamond.runtime.extensions.tables.rows.cohort import drops_categories
     from diamond.runtime.extensions.tables.rows.inputs import (
         InputEncoder,

@@ -82,7 +82,7 @@ def sample_text(
     uses_adapters: bool = True,
     **sampling: Any,
 ) -> Iterator[str]:
-    """Yields the prompt, followed by pieces of generated text as they are sampled.
+    """Yields the prompt, followed by the generated text as it is sampled.
 
     Generation stops early at the data's separator or a pretrained model's end token.
     `diamond.sample` describes the arguments. `note` is told how the loading goes.
@@ -142,8 +142,8 @@ def answer_messages(
     )
     with contextlib.closing(conversation):
         sampling = conversation.choose_sampling(**options)
-        pieces = conversation.answer(question, num_tokens, sampling)
-        return "".join(pieces).removesuffix("\n")
+        parts = conversation.answer(question, num_tokens, sampling)
+        return "".join(parts).removesuffix("\n")
 
 
 class Conversation:
@@ -192,7 +192,7 @@ class Conversation:
     def answer(
         self, text: str, num_tokens: int | None, sampling: Sampling
     ) -> Iterator[str]:
-        """Yields the pieces of the answer to a user's turn, and a final newline."""
+        """Yields the answer to a user's turn as it is sampled, and a final newline."""
         num_tokens = ANSWER_TOKENS if num_tokens is None else num_tokens
         turns = [*self._turns, {"role": "user", "content": text}]
         limit, tokenizer = self._decoder.num_positions or sys.maxsize, self._tokenizer
@@ -216,9 +216,9 @@ class Conversation:
         )
         self._turns = [*turns, {"role": "assistant", "content": ""}]
         with wrap_value_errors():
-            for piece in tokenizer.decode([], shown):
-                self._turns[-1]["content"] += piece
-                yield piece
+            for delta in tokenizer.decode([], shown):
+                self._turns[-1]["content"] += delta
+                yield delta
         yield "\n"
         if len(list(drawn)) == count:
             cause = "--tokens" if count == num_tokens else "the model's last position"

@@ -14,7 +14,7 @@ from diamond.runtime.extensions.external_models.graphs.graph import (
     TensorSpec,
 )
 from diamond.runtime.extensions.external_models.graphs.graph_file import format_model
-from diamond.runtime.extensions.external_models.graphs.pieces import describe_blocks
+from diamond.runtime.extensions.external_models.graphs.subgraphs import describe_blocks
 from tests.helpers.imported import write_model
 
 WIDTH = 8

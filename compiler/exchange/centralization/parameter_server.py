@@ -150,11 +150,11 @@ def parameter_server(
         assert num_rounds is not None
         compensated = vector if residual is None else vector + residual
         sizes = [round_up(values[i].size, group.block) for i in group.indices]
-        pieces = jnp.split(compensated, list(itertools.accumulate(sizes[:-1])))
+        leaves = jnp.split(compensated, list(itertools.accumulate(sizes[:-1])))
         seed = wire.derive_seed(Stream.ROUNDING)
         payloads = [
-            codec.encode(piece, make_key(fold_in(seed, i), num_rounds, wire.rank()))
-            for i, piece in zip(group.indices, pieces, strict=True)
+            codec.encode(leaf, make_key(fold_in(seed, i), num_rounds, wire.rank()))
+            for i, leaf in zip(group.indices, leaves, strict=True)
         ]
         payload = jax.tree.map(lambda *arrays: jnp.concatenate(arrays), *payloads)
         if residual is None:

@@ -271,10 +271,10 @@ def _gather_bytes(tree: Any, all_gather: Callable[[jax.Array], jax.Array]) -> An
     arrays, treedef = jax.tree.flatten(tree)
     parts = [jax.lax.bitcast_convert_type(x, jnp.uint8) for x in arrays]
     gathered = all_gather(jnp.concatenate([part.ravel() for part in parts]))
-    pieces = jnp.split(gathered, np.cumsum([part.size for part in parts])[:-1], axis=1)
+    buffers = jnp.split(gathered, np.cumsum([part.size for part in parts])[:-1], axis=1)
     stacked = [
-        jax.lax.bitcast_convert_type(piece.reshape(len(piece), *part.shape), x.dtype)
-        for piece, part, x in zip(pieces, parts, arrays, strict=True)
+        jax.lax.bitcast_convert_type(buffer.reshape(len(buffer), *part.shape), x.dtype)
+        for buffer, part, x in zip(buffers, parts, arrays, strict=True)
     ]
     return jax.tree.unflatten(treedef, stacked)
 

@@ -95,12 +95,12 @@ def count_block_values(bucket: Bucket, block: int) -> jax.Array | None:
 
 def pack(tree: Tree, bucket: Bucket) -> jax.Array:
     """Concatenates the leaves of a non-empty pytree into `[bucket.size]`."""
-    pieces = [
+    padded = [
         jnp.pad(leaf.reshape(-1), (0, round_up(leaf.size, bucket.block) - leaf.size))
         for leaf in jax.tree.leaves(tree)
     ]
-    padding = jnp.zeros(bucket.size - sum(map(len, pieces)), pieces[0].dtype)
-    return jnp.concatenate([*pieces, padding])
+    padding = jnp.zeros(bucket.size - sum(map(len, padded)), padded[0].dtype)
+    return jnp.concatenate([*padded, padding])
 
 
 def unpack(vector: jax.Array, bucket: Bucket, template: T) -> T:

@@ -2,7 +2,7 @@
 
 An online softmax combines the results for several blocks of keys. The backward pass
 recomputes the attention weights from their log-sum-exp over all keys. Blockwise
-attention and ring attention are both built from these pieces.
+attention and ring attention are both built from these functions.
 
 Einsum letters are b: examples, q/k: query/key tokens, h: key heads and d: head_dim. The
 ellipsis stands for the query heads per key head, a dim that only grouped-query

@@ -1,7 +1,7 @@
 """Decides which sequences are long, and cuts them into blocks of tokens.
 
 Attention and the loss process a long sequence block by block, so that their memory is
-linear in its length. A short sequence is faster in one piece.
+linear in its length. A short sequence is faster as a whole.
 """
 
 import math

@@ -29,7 +29,7 @@ Tensors = dict[str, NDArray[Any]]
 SUFFIX = ".safetensors"
 LENGTH_BYTES = 8  # width of the header length at the start of a file
 MAX_HEADER_BYTES = 100 * 2**20  # bounds the JSON parsed from an untrusted file
-PIECE_VALUES = 2**18  # about this many are converted and written at once
+SLAB_VALUES = 2**18  # about this many are converted and written at once
 METADATA_KEY = "__metadata__"
 # Valid JSON with the wrong structure raises one of the last three.
 READ_ERRORS = (OSError, ValueError, KeyError, TypeError, AttributeError)
@@ -214,9 +214,9 @@ def stream_tensors(file: BinaryIO, tensors: Mapping[str, Any], metadata: Any) ->
 
 def _write_values(file: BinaryIO, tensor: Deferred) -> None:
     values = np.atleast_1d(tensor.read_uncast())
-    num_rows = 1 + PIECE_VALUES // max(values[:1].size, 1)
+    num_rows = 1 + SLAB_VALUES // max(values[:1].size, 1)
     for start in range(0, len(values), num_rows):
         # The cast copies in the order of the memory. Any transposing then happens in a
-        # piece that fits the processor's cache, which is several times faster.
-        piece = values[start : start + num_rows].astype(tensor.dtype)
-        file.write(np.ascontiguousarray(piece).tobytes())
+        # slab that fits the processor's cache, which is several times faster.
+        slab = values[start : start + num_rows].astype(tensor.dtype)
+        file.write(np.ascontiguousarray(slab).tobytes())

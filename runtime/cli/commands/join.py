@@ -304,7 +304,7 @@ def _claim_memory(is_local: bool) -> None:
     choose_heap()
     claim_gpu_memory()
     # Only sites on this machine can reach such an address, and they may share a GPU.
-    # Memory that is taken piece by piece fragments, so other sites take theirs at once.
+    # Memory that is taken gradually fragments, so other sites take theirs at once.
     if is_local:
         os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
 

@@ -2,7 +2,7 @@
 
 The batch is split contiguously into one *shard* per model replica. A mean loss does not
 depend on how a replica's devices subdivide that shard, so the reference engine usually
-differentiates it in one piece. The exceptions are expert routing, the codecs of ZeRO
+differentiates it as a whole. The exceptions are expert routing, the codecs of ZeRO
 and of a pipeline, and layers that update variables such as batch statistics. For these,
 the engine splits each shard into the same *parts* and microbatches as the devices do.
 """

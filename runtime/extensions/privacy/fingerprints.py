@@ -1,7 +1,7 @@
 """Gives private data a fingerprint that singles out neither a file nor a row.
 
 A *fingerprint* lets a resumed run check that its data has not changed. It normally has
-a digest of each file, under the file's name, and a checksum of each *block*, or piece
+a digest of each file, under the file's name, and a checksum of each *block*, or part
 of a large file, that the run has read. In a run with the setting `privacy`, these would
 reveal more than differential privacy allows. A file may hold one person's data and be
 named after their record number, a block may be one row, and the list of blocks that

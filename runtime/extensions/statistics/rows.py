@@ -23,7 +23,7 @@ from diamond.runtime.core.tasks.sums_contract import StudyRows
 
 # Data in memory is cut into blocks of this many chunks.
 CHUNKS_PER_BLOCK = 32
-# The number of threads is limited for two reasons. Each thread holds a piece of the
+# The number of threads is limited for two reasons. Each thread holds a slab of the
 # table in memory. Besides, further threads would gain nothing, since they would mostly
 # wait for Python's global interpreter lock.
 MAX_THREADS = 4

@@ -48,8 +48,8 @@ from diamond.runtime.extensions.tables.files.columns import (
 )
 from diamond.runtime.extensions.tables.files.digests import load_or_compute
 from diamond.runtime.extensions.tables.files.forms import refuse_close_calls
-from diamond.runtime.extensions.tables.files.pieces import make_exact
 from diamond.runtime.extensions.tables.files.reading import Reading, open_table
+from diamond.runtime.extensions.tables.files.slabs import make_exact
 from diamond.runtime.extensions.tables.files.source import (
     RowBlock,
     count_rows,
@@ -191,8 +191,8 @@ class ScannedTable(NamedTuple):
         """Like `open`, but reads all rows into memory, whatever the table's size."""
         reader = self._make_reader(stats or self.settle_stats(), log)
         indices = range(len(self.blocks))
-        pieces = map_in_threads(lambda index: [*reader.iter_pieces(index)], indices)
-        batches, masks = zip(*itertools.chain(*pieces), strict=True)
+        slabs = map_in_threads(lambda index: [*reader.iter_slabs(index)], indices)
+        batches, masks = zip(*itertools.chain(*slabs), strict=True)
         is_held_out = np.concatenate(masks)
         arrays: dict[str, Any] = dict(concat_batches(batches))
         held_out_rows = np.flatnonzero(is_held_out)

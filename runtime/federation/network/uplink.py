@@ -137,7 +137,7 @@ class Uplink:
 
         Args:
             run_dir: Gets the file that `status` reads.
-            note: Gets each piece of advice once for each machine, on another thread.
+            note: Gets the same advice only once for each machine, on another thread.
             list_reported: At a coordinator, returns the losses of its sites.
         """
         published: list[PacketLoss] = []

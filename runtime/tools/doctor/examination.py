@@ -6,7 +6,7 @@ the other processes. That exchange bypasses the devices, so the report is printe
 if they no longer answer.
 
 A driver or a compiler may also kill the whole process. The report's text is therefore
-written piece by piece, and the name of a check comes before the check is run.
+written incrementally, and the name of a check comes before the check is run.
 """
 
 import os
@@ -60,7 +60,7 @@ class Examination:
         peers: The process group.
         progress: Shows which check is running, and any failure at once.
         patience: Seconds after which a check counts as hung.
-        write: Receives each piece of the report's text as soon as it is known.
+        write: Receives each part of the report's text as soon as it is known.
     """
 
     def __init__(

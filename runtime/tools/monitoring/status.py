@@ -1,6 +1,6 @@
 """Inspects a run directory for `diamondc status`.
 
-The status is pieced together from `run.json`, the lock files, the logs of metrics and
+The status is put together from `run.json`, the lock files, the logs of metrics and
 of events, and the names of the checkpoints. Nothing here takes a lock or imports JAX,
 so it is fast and safe to use while the run is training, even from another host.
 

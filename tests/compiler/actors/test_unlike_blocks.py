@@ -24,8 +24,8 @@ from diamond.runtime.actors.stages.job import StageJob, describe_stages
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
-from diamond.runtime.extensions.external_models.graphs.pieces import (
-    cut_pieces,
+from diamond.runtime.extensions.external_models.graphs.subgraphs import (
+    cut_subgraphs,
     describe_blocks,
     describe_cuts,
 )
@@ -103,9 +103,9 @@ def test_each_block_has_its_own_weight_and_a_narrow_cut_is_worth_some_time():
 
 def test_blocks_that_get_their_own_part_of_an_array_share_a_graph():
     model = make_unlike_model([5] * 61)
-    pieces = cut_pieces(model, model.graphs["train"])
+    subgraphs = cut_subgraphs(model, model.graphs["train"])
     # Beside the plain blocks, one makes keys, one reads them, and one has dropout.
-    assert len({piece.graph for piece in pieces if piece.block}) == 4
+    assert len({subgraph.graph for subgraph in subgraphs if subgraph.block}) == 4
 
 
 def test_an_import_says_whether_the_model_can_be_cut():

@@ -44,7 +44,7 @@ def test_an_export_never_holds_the_model(saved, tmp_path, monkeypatch):
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    # Merging needs the kernel and the adapters' product, and writing a few pieces.
+    # Merging needs the kernel and the adapters' product, and writing a few slabs.
     assert peak < 4 * merged.nbytes
     expected = {f"{index}.kernel": merged for index in range(NUM_LAYERS)}
     np.testing.assert_equal(read_tensors(tmp_path / "w.safetensors"), expected)

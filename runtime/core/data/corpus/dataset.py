@@ -108,7 +108,7 @@ class TextDataset(OldDatasetNames):
         for shift, (name, held_out) in enumerate(self.held_out().items()):
             own = text[shift : shift + count * self.context]
             arrays[name] = _Windows(
-                TokenSequence([*own.pieces, held_out.astype(np.int32).ravel()]),
+                TokenSequence([*own.spans, held_out.astype(np.int32).ravel()]),
                 self.context,
                 self.num_classes,
             )

@@ -39,8 +39,8 @@ from diamond.runtime.core.data.corpus.places import SourcePlaces
 from diamond.runtime.core.data.corpus.read_ahead import read_windows
 from diamond.runtime.core.data.corpus.sequence import (
     BLOCK_TOKENS,
-    Piece,
     TokenSequence,
+    TokenSpan,
     join_sequences,
     join_summaries,
     summarize,
@@ -67,7 +67,7 @@ class _Corpus(NamedTuple):
     """The shards of one source, or of one held-out text."""
 
     shards: Sequence[store.Shard]
-    token_files: Sequence[Piece] = ()
+    token_files: Sequence[TokenSpan] = ()
     # A fingerprint has this path in place of that of the default text's cached file.
     alias: Path | None = None
     versions: remote_shards.Versions | None = None
@@ -210,24 +210,24 @@ def _open_files(
     # Only a run that `misreads_tools` still has such side files among its paths.
     indices = {path.with_suffix(".idx") for path in paths if path.suffix == ".bin"}
     paths = [path for path in paths if path not in indices]
-    if pieces := remote_shards.find_remote_tokens(paths, options.remote):
+    if spans := remote_shards.find_remote_tokens(paths, options.remote):
         has_tokenizer = vocabulary.tokenizer is not None
-        shards = remote_shards.describe_shards(pieces, options, has_tokenizer)
+        shards = remote_shards.describe_shards(spans, options, has_tokenizer)
     else:
         inputs = [find_input(path, vocabulary, options) for path in paths]
         shards = store.load_shards(inputs, encoder, root, log, announce)
-        pieces = [piece for piece in inputs if isinstance(piece, Piece)]
-    if pieces and (separator := vocabulary.separator) is not None:
-        text = TokenSequence(pieces)[: 4 * BLOCK_TOKENS]
+        spans = [span for span in inputs if isinstance(span, TokenSpan)]
+    if spans and (separator := vocabulary.separator) is not None:
+        text = TokenSequence(spans)[: 4 * BLOCK_TOKENS]
         [first] = read_windows(text, np.zeros(1, np.int64), len(text), MAX_VOCAB_SIZE)
         if separator not in first:
             warning = as_warning(
                 f"the `separator`, token {separator:,}, is not among the first "
-                f"{len(first):,} tokens of {pieces[0].path}, and is not added to this "
+                f"{len(first):,} tokens of {spans[0].path}, and is not added to this "
                 "file of tokens: name the token that ends its documents"
             )
             log(warning)
-    return _Corpus(shards, pieces)
+    return _Corpus(shards, spans)
 
 
 def _find_vocab_size(shards: Sequence[store.Shard], vocabulary: Vocabulary) -> int:
@@ -251,12 +251,12 @@ def _check_without_tokenizer(
     corpora: Sequence[_Corpus], vocab_size: int, options: ReadOptions
 ) -> None:
     """Checks a corpus with files of tokens whose tokenizer is unknown, and says so."""
-    pieces = {x.path: x for corpus in corpora for x in corpus.token_files}
-    first = next(iter(pieces.values()))
+    spans = {x.path: x for corpus in corpora for x in corpus.token_files}
+    first = next(iter(spans.values()))
     advice = "set `tokenizer` to the one that made them"
     for corpus in corpora:
         names: Sequence[Path | str] = corpus.paths or ["the default corpus"]
-        if texts := [name for name in names if name not in pieces]:
+        if texts := [name for name in names if name not in spans]:
             raise DataError(
                 f"{texts[0]} has text, and {first.path} has tokens: {advice}, or "
                 "narrow `files`"

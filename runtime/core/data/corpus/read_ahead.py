@@ -179,12 +179,12 @@ def _request(
 def _read_checked(text: TokenSequence, num_classes: int) -> Tokens:
     """Reads and checks a text. Unlike on a disk, nothing has checked it before."""
     blocks = []
-    for piece in text.pieces:
-        for block in TokenSequence([piece]).iter_blocks():
+    for span in text.spans:
+        for block in TokenSequence([span]).iter_blocks():
             lowest, highest = int(block.min(initial=0)), int(block.max())
             if lowest < 0 or highest >= num_classes:
                 raise DataError(
-                    f"{getattr(piece, 'path', 'the text')} has the token "
+                    f"{getattr(span, 'path', 'the text')} has the token "
                     f"{lowest or highest:,}, but those of the vocabulary are from 0 to "
                     f"{num_classes - 1:,}: check that the file is intact, and set the "
                     "`tokenizer` that made it, or the model's `vocabulary`"

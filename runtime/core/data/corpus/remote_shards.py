@@ -19,7 +19,11 @@ from diamond.runtime.base.storage.bucket_paths import show_urls
 from diamond.runtime.base.system.background import map_in_background, run_in_background
 from diamond.runtime.base.system.waits import wait_for_bucket
 from diamond.runtime.core.data.blocks import BlockChecksums
-from diamond.runtime.core.data.corpus.sequence import Piece, TokenSequence, summarize
+from diamond.runtime.core.data.corpus.sequence import (
+    TokenSequence,
+    TokenSpan,
+    summarize,
+)
 from diamond.runtime.core.data.corpus.store import Record, Shard
 from diamond.runtime.core.data.corpus.store_index import REPEAT
 from diamond.runtime.core.data.corpus.token_files import (
@@ -64,7 +68,7 @@ def connect_store(shards: Sequence[Shard], remote: Remote) -> list[Shard]:
         DataError: If a piece is missing, or has another size than the index says.
     """
 
-    def connect(piece: Piece) -> Piece:
+    def connect(piece: TokenSpan) -> TokenSpan:
         file = remote.files.get(piece.path)
         if file is None or file.size != piece.size * piece.dtype.itemsize:
             raise DataError(f"{piece.path} is missing or cut: copy it, or {REPEAT}")
@@ -78,11 +82,11 @@ def connect_store(shards: Sequence[Shard], remote: Remote) -> list[Shard]:
     ]
 
 
-def _list_pieces(shard: Shard) -> list[Piece]:
-    return [piece for piece in shard.tokens.pieces if isinstance(piece, Piece)]
+def _list_pieces(shard: Shard) -> list[TokenSpan]:
+    return [piece for piece in shard.tokens.spans if isinstance(piece, TokenSpan)]
 
 
-def find_remote_tokens(paths: Sequence[Path], remote: Remote) -> list[Piece]:
+def find_remote_tokens(paths: Sequence[Path], remote: Remote) -> list[TokenSpan]:
     """Returns the tokens of a source that consists of files of tokens in a bucket.
 
     For any other source, it returns none, and downloads what the disk still lacks.
@@ -90,12 +94,12 @@ def find_remote_tokens(paths: Sequence[Path], remote: Remote) -> list[Piece]:
     Raises:
         DataError: If a sampled file is damaged.
     """
-    found: dict[Path, Piece | None] = {}
+    found: dict[Path, TokenSpan | None] = {}
 
     def inspect(path: Path) -> None:
-        piece = find_tokens(path, functools.partial(_read, remote))
+        span = find_tokens(path, functools.partial(_read, remote))
         fetch = remote.files[path].fetch
-        found[path] = None if piece is None else replace(piece, fetch=fetch)
+        found[path] = None if span is None else replace(span, fetch=fetch)
 
     if all(path in remote.files for path in paths):
         paths = [path for path in paths if remote.files[path].size]
@@ -103,11 +107,11 @@ def find_remote_tokens(paths: Sequence[Path], remote: Remote) -> list[Piece]:
         forms = {x and (x.path.suffix, x.dtype, x.offset) for x in found.values()}
         if len(forms) == 1 and (model := found[paths[0]]):
             for path in paths:
-                if path not in found and (piece := _presume_alike(path, model, remote)):
-                    found[path] = piece
+                if path not in found and (span := _presume_alike(path, model, remote)):
+                    found[path] = span
         _call_for_each(inspect, [path for path in paths if path not in found])
         if None not in found.values():
-            return [piece for path in paths if (piece := found[path])]
+            return [span for path in paths if (span := found[path])]
     download_files(paths, remote)
     return []
 
@@ -119,7 +123,7 @@ def download_files(paths: Sequence[Path], remote: Remote) -> None:
         remote.download(missing)
 
 
-def _presume_alike(path: Path, model: Piece, remote: Remote) -> Piece | None:
+def _presume_alike(path: Path, model: TokenSpan, remote: Remote) -> TokenSpan | None:
     """Returns a file's tokens if they can be laid out like `model`, and reads none."""
     file = remote.files[path]
     size, rest = divmod(file.size - model.offset, model.dtype.itemsize)
@@ -137,7 +141,7 @@ def _presume_alike(path: Path, model: Piece, remote: Remote) -> Piece | None:
     return replace(model, path=path, size=size, fetch=fetch)
 
 
-def _check_alike(path: Path, model: Piece, remote: Remote) -> None:
+def _check_alike(path: Path, model: TokenSpan, remote: Remote) -> None:
     """Raises `DataError` unless a file is intact, and is laid out like `model`."""
     read = functools.cache(functools.partial(_read, remote))
 
@@ -146,8 +150,8 @@ def _check_alike(path: Path, model: Piece, remote: Remote) -> None:
     def read_head(other: Path, offset: int, count: int) -> tuple[bytes, int]:
         return read(other, 0 if other == path else offset, count)
 
-    pieces = (find_tokens(path, each) for each in (read_head, read))
-    if (model.dtype, model.offset) not in (x and (x.dtype, x.offset) for x in pieces):
+    spans = (find_tokens(path, each) for each in (read_head, read))
+    if (model.dtype, model.offset) not in (x and (x.dtype, x.offset) for x in spans):
         raise DataError(
             f"{path} has another header or type of tokens than {model.path}: convert "
             "it, or give it a source of its own"
@@ -155,10 +159,10 @@ def _check_alike(path: Path, model: Piece, remote: Remote) -> None:
 
 
 def describe_shards(
-    pieces: Sequence[Piece], options: ReadOptions, has_tokenizer: bool
+    spans: Sequence[TokenSpan], options: ReadOptions, has_tokenizer: bool
 ) -> list[Shard]:
     """Returns a shard for each file, whose lowest and highest token are a sample's."""
-    by_path = {piece.path: piece for piece in pieces}
+    by_path = {span.path: span for span in spans}
     bounds: dict[Path, tuple[int, int]] = {}
 
     def sample(path: Path) -> None:
@@ -174,11 +178,11 @@ def describe_shards(
 
     _call_for_each(sample, _choose_sample([*by_path]))
     shards = []
-    for path, piece in by_path.items():
-        version = f"{options.remote.files[path].tag} {piece.dtype.str} {piece.offset}"
+    for path, span in by_path.items():
+        version = f"{options.remote.files[path].tag} {span.dtype.str} {span.offset}"
         digest = hashlib.sha256(version.encode()).hexdigest()[:16]
-        facts = [piece.size, int(digest, 16), *bounds.get(path, (0, 0)), 0]
-        shards.append(Shard([path], TokenSequence([piece]), Record([digest], [facts])))
+        facts = [span.size, int(digest, 16), *bounds.get(path, (0, 0)), 0]
+        shards.append(Shard([path], TokenSequence([span]), Record([digest], [facts])))
     return shards
 
 

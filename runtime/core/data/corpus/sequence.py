@@ -75,8 +75,8 @@ def join_summaries(parts: Iterable[Summary]) -> Summary:
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
-    """Consecutive tokens in a file. Slicing it gives a `Piece`, and reads nothing.
+class TokenSpan:
+    """Consecutive tokens in a file. Slicing it gives a `TokenSpan`, and reads nothing.
 
     Attributes:
         path: The file.
@@ -97,14 +97,14 @@ class Piece:
     def __len__(self) -> int:
         return self.size
 
-    def __getitem__(self, part: slice) -> "Piece":
+    def __getitem__(self, part: slice) -> "TokenSpan":
         start, stop, _ = part.indices(self.size)
         offset = self.offset + start * self.dtype.itemsize
         return replace(self, offset=offset, size=stop - start)
 
 
 class TokenSequence:
-    """The tokens of several pieces, each in a file or in memory, one after the other.
+    """The tokens of several spans, each in a file or in memory, one after the other.
 
     Example:
         >>> tokens = TokenSequence([np.arange(3), np.arange(10, 14)])
@@ -112,9 +112,9 @@ class TokenSequence:
         ([[2, 10, 11], [0, 1, 2]], 4)
     """
 
-    def __init__(self, pieces: Iterable[Piece | Tokens]) -> None:
-        self.pieces = [piece for piece in pieces if len(piece)]
-        self._starts = [0, *itertools.accumulate(map(len, self.pieces))]
+    def __init__(self, spans: Iterable[TokenSpan | Tokens]) -> None:
+        self.spans = [span for span in spans if len(span)]
+        self._starts = [0, *itertools.accumulate(map(len, self.spans))]
 
     def __len__(self) -> int:
         return self._starts[-1]
@@ -124,14 +124,14 @@ class TokenSequence:
         first = bisect.bisect_right(self._starts, start) - 1
         indices = range(first, bisect.bisect_left(self._starts, stop))
         return TokenSequence(
-            self.pieces[i][max(start - self._starts[i], 0) : stop - self._starts[i]]
+            self.spans[i][max(start - self._starts[i], 0) : stop - self._starts[i]]
             for i in indices
         )
 
     @functools.cached_property
     def is_remote(self) -> bool:
         """Whether any tokens lie in a bucket, from where `read_ahead.py` reads them."""
-        return any(isinstance(piece, Piece) and piece.fetch for piece in self.pieces)
+        return any(isinstance(span, TokenSpan) and span.fetch for span in self.spans)
 
     def read(self, starts: Integers, length: int) -> NDArray[np.int32]:
         """Returns a row of `length` tokens for each start."""
@@ -155,16 +155,16 @@ class TokenSequence:
                     count = min(length - filled, self._starts[index + 1] - position)
                     offset = position - self._starts[index]
                     row[filled : filled + count] = read(
-                        self.pieces[index], offset, count
+                        self.spans[index], offset, count
                     )
                     index, filled = index + 1, filled + count
 
     def iter_blocks(self) -> Iterator[Tokens]:
         """Yields all tokens, a block at a time, in their stored types."""
         with _open_reader() as read:
-            for piece in self.pieces:
-                for start in range(0, len(piece), BLOCK_TOKENS):
-                    yield read(piece, start, min(BLOCK_TOKENS, len(piece) - start))
+            for span in self.spans:
+                for start in range(0, len(span), BLOCK_TOKENS):
+                    yield read(span, start, min(BLOCK_TOKENS, len(span) - start))
 
     def to_array(self) -> NDArray[np.int32]:
         """Reads all tokens into memory."""
@@ -174,43 +174,43 @@ class TokenSequence:
 
 def join_sequences(sequences: Iterable[TokenSequence]) -> TokenSequence:
     """Returns the tokens of several sequences, one after the other."""
-    return TokenSequence(piece for tokens in sequences for piece in tokens.pieces)
+    return TokenSequence(span for tokens in sequences for span in tokens.spans)
 
 
 @contextlib.contextmanager
-def _open_reader() -> Iterator[Callable[[Piece | Tokens, int, int], Tokens]]:
-    """Yields a function that reads a count of a piece's tokens from a start.
+def _open_reader() -> Iterator[Callable[[TokenSpan | Tokens, int, int], Tokens]]:
+    """Yields a function that reads a count of a span's tokens from a start.
 
     Only the last file stays open, since a corpus may have more files than a process is
     allowed to open.
     """
     path, descriptor = None, -1
 
-    def read(piece: Piece | Tokens, start: int, count: int) -> Tokens:
+    def read(span: TokenSpan | Tokens, start: int, count: int) -> Tokens:
         nonlocal path, descriptor
-        if not isinstance(piece, Piece):
-            return piece[start : start + count]
-        is_intact, width = True, piece.dtype.itemsize
-        if piece.fetch:
-            data = piece.fetch(piece.offset + start * width, count * width)
-            return np.frombuffer(data, piece.dtype, count)
+        if not isinstance(span, TokenSpan):
+            return span[start : start + count]
+        is_intact, width = True, span.dtype.itemsize
+        if span.fetch:
+            data = span.fetch(span.offset + start * width, count * width)
+            return np.frombuffer(data, span.dtype, count)
         try:
-            if piece.path is not path:
+            if span.path is not path:
                 last_file.close()
-                path, descriptor = piece.path, os.open(piece.path, os.O_RDONLY)
+                path, descriptor = span.path, os.open(span.path, os.O_RDONLY)
                 last_file.callback(os.close, descriptor)
-                is_intact = piece.mtime_ns in (None, os.fstat(descriptor).st_mtime_ns)
-            data = os.pread(descriptor, count * width, piece.offset + start * width)
+                is_intact = span.mtime_ns in (None, os.fstat(descriptor).st_mtime_ns)
+            data = os.pread(descriptor, count * width, span.offset + start * width)
         except OSError:
             # Entering this context takes longer than a read, so it is done only now.
-            with as_data_error(f"{piece.path} cannot be read any more"):
+            with as_data_error(f"{span.path} cannot be read any more"):
                 raise
         if not is_intact or len(data) < count * width:
             raise DataError(
-                f"{piece.path} has changed during the run: restore it if its tokens "
+                f"{span.path} has changed during the run: restore it if its tokens "
                 "differ, and repeat the command"
             )
-        return np.frombuffer(data, piece.dtype)
+        return np.frombuffer(data, span.dtype)
 
     with contextlib.ExitStack() as last_file:
         yield read

@@ -9,7 +9,7 @@ from diamond.dsl.vocabulary.data import Text, TextSource
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.corpus import documents, old_runs, token_files
 from diamond.runtime.core.data.corpus.encoder import TextEncoder, Vocabulary, cut_record
-from diamond.runtime.core.data.corpus.sequence import Piece, TokenSequence
+from diamond.runtime.core.data.corpus.sequence import TokenSequence, TokenSpan
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.paths import find_files
 from diamond.runtime.core.data.patterns import drop_side_files
@@ -54,12 +54,12 @@ def find_corpora(config: Text, options: ReadOptions) -> tuple[Files, Files]:
 
 def find_input(
     path: Path, vocabulary: Vocabulary, options: ReadOptions
-) -> Path | Piece:
+) -> Path | TokenSpan:
     """Returns a local file's tokens, or its path if it must go through the encoder."""
     is_old = options.rules.misreads_tools
-    if (piece := token_files.find_tokens(path, is_old=is_old)) is None:
+    if (span := token_files.find_tokens(path, is_old=is_old)) is None:
         return path
-    end = TokenSequence([piece[max(piece.size - MAX_FINAL_ZEROS, 0) :]]).to_array()
+    end = TokenSequence([span[max(span.size - MAX_FINAL_ZEROS, 0) :]]).to_array()
     if len(end) == MAX_FINAL_ZEROS and not end.any():
         warning = as_warning(
             f"{path} ends in at least {MAX_FINAL_ZEROS:,} zeros, which are learned as "
@@ -68,14 +68,14 @@ def find_input(
         options.log(warning)
     has_separator = None not in (vocabulary.tokenizer, vocabulary.separator)
     if has_separator and token_files.has_index(path) and not is_old:
-        first = itertools.islice(token_files.read_indexed(piece), NUM_PROBED_DOCUMENTS)
+        first = itertools.islice(token_files.read_indexed(span), NUM_PROBED_DOCUMENTS)
         lists = [document.tokens or [] for document in first if document.is_last]
         # Documents that all end alike have an end token, even if the user names
         # another.
         has_ends = len({tokens[-1] for tokens in lists}) <= 1
         if not has_ends and all(vocabulary.separator not in x for x in lists):
             return path
-    return piece
+    return span
 
 
 def make_encoder(
@@ -85,8 +85,8 @@ def make_encoder(
     drops = config.invalid == "drop"
 
     def read(path: Path) -> Iterator[documents.Passage]:
-        if token_files.has_index(path) and (piece := token_files.find_tokens(path)):
-            return token_files.read_indexed(piece)
+        if token_files.has_index(path) and (span := token_files.find_tokens(path)):
+            return token_files.read_indexed(span)
         if documents.has_records(path, field):
             whole = documents.read_records(
                 path, field or documents.DEFAULT_FIELD, drops

@@ -41,10 +41,10 @@ from diamond.runtime.base.system.background import (
 )
 from diamond.runtime.base.system.notes import FIRST_RUN
 from diamond.runtime.core.data.corpus.sequence import (
-    Piece,
     Summary,
     Tokens,
     TokenSequence,
+    TokenSpan,
     join_summaries,
     summarize,
 )
@@ -145,7 +145,7 @@ def merge_tallies(shards: Iterable[Shard]) -> dict[str, tuple[int, Path, str]]:
 
 
 def load_shards(
-    inputs: Sequence[Path | Piece],
+    inputs: Sequence[Path | TokenSpan],
     encoder: Encoder,
     root: Path,
     log: LogFn,
@@ -264,9 +264,9 @@ class Job:
         root: Path,
         stamps: dict[Path, rule.Stamp],
     ) -> None:
-        """Takes a `group` of paths, or of the one `Piece` in a file of tokens."""
+        """Takes a `group` of paths, or of the one `TokenSpan` in a file of tokens."""
         self._encoder, self.num_tokens, self.is_done = encoder, 0, False
-        if isinstance(first := group[0], Piece):
+        if isinstance(first := group[0], TokenSpan):
             self.paths, self._own = [first.path], [first]
             self._settings: object = first.dtype.str, first.offset
         else:
@@ -368,11 +368,11 @@ class Job:
         self.shard = Shard(self.paths, tokens, record)
         self.num_tokens, self.is_done = len(tokens), True
 
-    def list_pieces(self, folder: Path, record: Record) -> list[Piece]:
+    def list_pieces(self, folder: Path, record: Record) -> list[TokenSpan]:
         """Returns the pieces that a record describes, including empty ones."""
         key, dtype = self._make_key(record.digests), self._encoder.dtype
         return self._own or [
-            Piece(folder / f"{key}-{index}.tokens", dtype, 0, facts[0])
+            TokenSpan(folder / f"{key}-{index}.tokens", dtype, 0, facts[0])
             for index, facts in enumerate(record.pieces)
         ]
 
@@ -388,7 +388,7 @@ class Job:
                 raise DataError(f"{path} has changed while it was read: start again")
 
 
-def _stat_piece(piece: Piece) -> int | None:
+def _stat_piece(piece: TokenSpan) -> int | None:
     """Returns when a stored piece last changed, or None if it is missing or cut."""
     with contextlib.suppress(OSError):
         status = piece.path.lstat()

@@ -18,7 +18,7 @@ from diamond.dsl.diagnostics.wording import escape_text
 from diamond.runtime.base.storage.untrusted_json import check_count, parse_json
 from diamond.runtime.core.data.corpus import token_files
 from diamond.runtime.core.data.corpus.encoder import TextEncoder
-from diamond.runtime.core.data.corpus.sequence import Piece, Summary, TokenSequence
+from diamond.runtime.core.data.corpus.sequence import Summary, TokenSequence, TokenSpan
 from diamond.runtime.core.data.corpus.store import Record, Shard, Tally, add_case
 from diamond.runtime.core.data.paths import find_file
 from diamond.runtime.failures import DataError, as_data_error
@@ -82,8 +82,8 @@ def read_shards(path: Path, encoder: TextEncoder, data: bytes = b"") -> list[Sha
 
 def check_pieces(shards: Sequence[Shard], root: Path) -> None:
     """Raises `DataError` if a piece on the disk is missing, cut, or outside `root`."""
-    for piece in (x for shard in shards for x in shard.tokens.pieces):
-        assert isinstance(piece, Piece)
+    for piece in (x for shard in shards for x in shard.tokens.spans):
+        assert isinstance(piece, TokenSpan)
         size = piece.path.stat().st_size if piece.path.is_file() else None
         if size != piece.size * piece.dtype.itemsize:
             raise DataError(f"{piece.path} is missing or cut: copy it, or {REPEAT}")
@@ -101,5 +101,5 @@ def _make_shard(path: Path, listed: Mapping[str, Any], encoder: TextEncoder) -> 
             raise ValueError("the name of a piece is not valid")
         record.pieces.append([*Summary._make(map(int, facts)), 0])
         size = check_count(facts[0])
-        pieces.append(Piece(path.with_suffix("") / name, encoder.dtype, 0, size))
+        pieces.append(TokenSpan(path.with_suffix("") / name, encoder.dtype, 0, size))
     return Shard([path], TokenSequence(pieces), record)

@@ -32,7 +32,7 @@ from diamond.runtime.core.data.corpus.documents import (
     PASSAGE_BYTES,
     Passage,
 )
-from diamond.runtime.core.data.corpus.sequence import Piece, TokenSequence
+from diamond.runtime.core.data.corpus.sequence import TokenSequence, TokenSpan
 from diamond.runtime.core.data.readers.streams import HEAD_BYTES
 from diamond.runtime.failures import DataError, as_data_error
 
@@ -66,7 +66,7 @@ def read_local(path: Path, offset: int, count: int) -> tuple[bytes, int]:
 
 def find_tokens(
     path: Path, read: Read = read_local, *, is_old: bool = False
-) -> Piece | None:
+) -> TokenSpan | None:
     """Returns the tokens in a file, or None if it is no file of tokens.
 
     Args:
@@ -104,7 +104,7 @@ def find_tokens(
             f"{8 * dtype.itemsize} bits should end at byte {expected:,}: copy it again"
         )
     with as_data_error(f"{path} cannot be read"):
-        return Piece(path, dtype, offset, size, path.stat().st_mtime_ns)
+        return TokenSpan(path, dtype, offset, size, path.stat().st_mtime_ns)
 
 
 def has_index(path: Path) -> bool:
@@ -112,17 +112,17 @@ def has_index(path: Path) -> bool:
     return path.suffix == ".bin" and path.with_suffix(".idx").is_file()
 
 
-def read_indexed(piece: Piece) -> Iterator[Passage]:
+def read_indexed(span: TokenSpan) -> Iterator[Passage]:
     """Yields the documents of Megatron's file, by the bounds in its index."""
-    path = piece.path.with_suffix(".idx")
+    path = span.path.with_suffix(".idx")
     *_, count, num_bounds = INDEX.unpack(read_local(path, 0, INDEX.size)[0])
     # The offsets of the sequences are followed by each document's first sequence.
     numbers = np.memmap(path, "<i8", "r", INDEX.size + 4 * count, count + num_bounds)
-    tokens, start = TokenSequence([piece]), 0
+    tokens, start = TokenSequence([span]), 0
     for number, bound in enumerate(itertools.chain(numbers[count + 1 :], [count]), 1):
-        stop = piece.size
+        stop = span.size
         if 0 <= bound < count:
-            stop = min(int(numbers[bound]) // piece.dtype.itemsize, stop)
+            stop = min(int(numbers[bound]) // span.dtype.itemsize, stop)
         while start < stop:
             found = tokens[start : min(start + PASSAGE_BYTES, stop)].to_array().tolist()
             start += len(found)

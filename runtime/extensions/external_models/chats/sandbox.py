@@ -319,10 +319,10 @@ class Renderer:
                 probe[len(before)] = answer | {"content": MARK}
                 resumes = _count_common(self.render(probe, tools), text)
                 stop = resumes if resumes >= stop else around[0][1]
-            pieces = [
+            remains = [
                 x for a, b in spans for x in ((a, min(b, start)), (max(a, stop), b))
             ]
-            spans = [(a, b) for a, b in pieces if a < b]
+            spans = [(a, b) for a, b in remains if a < b]
         return text, spans
 
     def locate(self, turns: Any, tools: Any, answers: list[int]) -> Sequence:

@@ -18,9 +18,9 @@ is converted in these steps:
 2. `graph_file.py` can store the graphs as JSON, and validates them when they are read.
 3. `module.py` wraps the graphs and the weights in a Flax NNX module, which Diamond
    trains like any other. For long rows, `head.py` leaves the logits to the loss.
-4. When that module is called, `pieces.py` cuts the graph between the blocks, and
-   `block_calls.py` runs the pieces in turn, with the blocks in a loop if they allow it.
-5. `interpreter.py` runs each piece, with one JAX function from `operators/` for each
+4. When that module is called, `subgraphs.py` cuts the graph between the blocks, and
+   `block_calls.py` runs the subgraphs in turn, with the blocks in a loop if possible.
+5. `interpreter.py` runs each subgraph, with one JAX function from `operators/` for each
    node. JAX differentiates and compiles the result.
 
 Start with `graph.py`, which defines the data structures, and then read

@@ -1,7 +1,7 @@
-"""Runs a graph piece by piece, so that its blocks can be looped over or recomputed.
+"""Runs a graph's subgraphs in turn, so that blocks can be looped over or recomputed.
 
-`pieces.py` cuts the graph. A chain of blocks goes to `apply_blocks`, as the blocks of
-any Flax model do, and whatever the run has asked for then happens there.
+`subgraphs.py` cuts the graph. A chain of blocks goes to `apply_blocks`, as the blocks
+of any Flax model do, and whatever the run has asked for then happens there.
 """
 
 import contextlib
@@ -34,11 +34,11 @@ from diamond.runtime.extensions.external_models.graphs.interpreter import (
     replace_rows,
     run_graph,
 )
-from diamond.runtime.extensions.external_models.graphs.pieces import (
+from diamond.runtime.extensions.external_models.graphs.subgraphs import (
     Chain,
-    Piece,
+    Subgraph,
     cut_graph,
-    list_pieces,
+    list_subgraphs,
 )
 
 
@@ -60,7 +60,7 @@ class _Operands(NamedTuple):
 
 
 class GraphCall:
-    """One call of a `GraphModule`, with the values that its pieces have computed.
+    """One call of a `GraphModule`, with the values that its subgraphs have computed.
 
     `key` seeds the call's random draws.
     """
@@ -76,11 +76,11 @@ class GraphCall:
         settings = get_loop_settings()
         if obstacle and (settings.make_feed or settings.replace_blocks):
             raise NoLoopError(obstacle)
-        for step in list_pieces(steps) if settings.marks_blocks else steps:
+        for step in list_subgraphs(steps) if settings.marks_blocks else steps:
             if isinstance(step, Chain):
-                writes, outputs = step.pieces[-1].writes, self._run_chain(step)
+                writes, outputs = step.subgraphs[-1].writes, self._run_chain(step)
             else:
-                writes, outputs = step.writes, self._run_piece(step)
+                writes, outputs = step.writes, self._run_subgraph(step)
             self._values.update(zip(writes, outputs, strict=True))
         return outputs
 
@@ -114,34 +114,36 @@ class GraphCall:
         for name, value in () if self._module.deterministic else updates.items():
             find_attribute(layer, name).set_value(value)
 
-    def _run_piece(self, piece: Piece) -> list[Any]:
+    def _run_subgraph(self, subgraph: Subgraph) -> list[Any]:
         """Runs code outside the blocks, or a block that belongs to no chain."""
-        layer = find_attribute(self._module, piece.block)
+        layer = find_attribute(self._module, subgraph.block)
         # The interpreter tells the run's precision from the tensors that it gets, so
         # code that reads none still gets those outside the blocks.
-        names = piece.tensors + (() if piece.block else self._model.other_tensors)
-        tensors = self._read_tensors(layer, piece.block, names)
-        inputs = dict(enumerate(map(self._read, piece.reads)))
+        names = subgraph.tensors + (() if subgraph.block else self._model.other_tensors)
+        tensors = self._read_tensors(layer, subgraph.block, names)
+        inputs = dict(enumerate(map(self._read, subgraph.reads)))
         # `remat = offload` moves what is saved to the host's memory. That is therefore
         # the block's activations, and not a mask that all blocks share.
         saved = {
-            at: inputs.pop(at) for at in piece.learned if piece.reads[at].kind == "node"
+            at: inputs.pop(at)
+            for at in subgraph.learned
+            if subgraph.reads[at].kind == "node"
         }
-        kind = _Kind(piece.graph, self._module.pooled_axes, piece.learned)
-        indices = np.array(piece.indices, np.int32)
+        kind = _Kind(subgraph.graph, self._module.pooled_axes, subgraph.learned)
+        indices = np.array(subgraph.indices, np.int32)
         operands = _Operands(inputs, tensors, self._key, indices)
-        remat = self._module.remat if piece.block else "none"
+        remat = self._module.remat if subgraph.block else "none"
         scope, names = contextlib.nullcontext(), self._model.main_blocks
         keeps_call = False
-        if get_loop_settings().marks_blocks and piece.block in names:
-            scope, remat = mark_block(names.index(piece.block)), "none"
+        if get_loop_settings().marks_blocks and subgraph.block in names:
+            scope, remat = mark_block(names.index(subgraph.block)), "none"
             # Of several results, some may be no activations, and need not cross a cut.
             # Only the block's own operations show that.
-            keeps_call = len(piece.writes) == 1
+            keeps_call = len(subgraph.writes) == 1
         # A shared trace would hide the calls of `gather_batch` from the compiler.
-        gathers = any(node.op.startswith(GATHER) for node in piece.graph.nodes)
+        gathers = any(node.op.startswith(GATHER) for node in subgraph.graph.nodes)
         run = checkpoint_block(functools.partial(_run_kind, kind, operands), remat)
-        if piece.block and not gathers:
+        if subgraph.block and not gathers:
             run = functools.partial(_share_kinds(remat, keeps_call), kind, operands)
         with scope:
             outputs, updates = run(saved)
@@ -150,8 +152,8 @@ class GraphCall:
 
     def _run_chain(self, chain: Chain) -> list[Any]:
         """Runs the blocks of a chain, and returns the outputs of the last one."""
-        pieces, remat = chain.pieces, self._module.remat
-        graphs, index = [piece.graph for piece in pieces], 0
+        subgraphs, remat = chain.subgraphs, self._module.remat
+        graphs, index = [subgraph.graph for subgraph in subgraphs], 0
         settings = get_loop_settings()
 
         def choose(options: Sequence[Hashable], use: Callable[[Any], Any]) -> Any:
@@ -166,20 +168,20 @@ class GraphCall:
         def call(layer: Any, x: list[Any]) -> list[Any]:
             def compute(graph: Graph) -> Any:
                 first = graphs.index(graph)
-                piece, carried = pieces[first], chain.carried[first]
+                subgraph, carried = subgraphs[first], chain.carried[first]
                 # Blocks of the other kind never get here, but need an entry each.
-                alike = [each if each.graph is graph else piece for each in pieces]
+                alike = [x if x.graph is graph else subgraph for x in subgraphs]
                 # Blocks may differ in their further inputs. For example, some attend
                 # within a window, and get another mask than the rest.
                 inputs = {
                     at: x[carried.index(at)]
                     if at in carried
                     else choose([each.reads[at] for each in alike], self._read)
-                    for at in range(len(piece.reads))
+                    for at in range(len(subgraph.reads))
                 }
                 indices = jnp.asarray(np.array([p.indices for p in alike], "i4"))[index]
-                tensors = self._read_tensors(layer, piece.block, piece.tensors)
-                kind = _Kind(graph, self._module.pooled_axes, piece.learned)
+                tensors = self._read_tensors(layer, subgraph.block, subgraph.tensors)
+                kind = _Kind(graph, self._module.pooled_axes, subgraph.learned)
                 operands = _Operands(inputs, tensors, self._key, indices)
                 return _run_kind(kind, operands, {})
 
@@ -187,8 +189,8 @@ class GraphCall:
             self._update(layer, updates)
             return list(outputs)
 
-        layers = [find_attribute(self._module, piece.block) for piece in pieces]
-        x = [self._read(pieces[0].reads[at]) for at in chain.carried[0]]
+        layers = [find_attribute(self._module, x.block) for x in subgraphs]
+        x = [self._read(subgraphs[0].reads[at]) for at in chain.carried[0]]
         # Without `remat`, a loop would save the activations of both kinds for each
         # block.
         is_enabled = settings.is_enabled and (len(set(graphs)) == 1 or remat != "none")
@@ -200,8 +202,8 @@ class GraphCall:
 def _list_kinds(chain: Chain) -> tuple[int, ...]:
     """Returns for each block the first one with its graph and its further inputs."""
     forms = [
-        (piece.graph, [ref for at, ref in enumerate(piece.reads) if at not in carried])
-        for piece, carried in zip(chain.pieces, chain.carried, strict=True)
+        (x.graph, [ref for at, ref in enumerate(x.reads) if at not in carried])
+        for x, carried in zip(chain.subgraphs, chain.carried, strict=True)
     ]
     return tuple(map(forms.index, forms))
 

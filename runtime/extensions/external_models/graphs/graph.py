@@ -92,8 +92,8 @@ class Graph:
     """A function of its inputs and of the model's tensors, as a list of operator calls.
 
     `updates` maps the name of each buffer that a call changes, such as a running mean,
-    to a reference to the buffer's value after the call. The graph of a piece has in
-    `rounded` the positions of the outputs that a run in bf16 returns in that type.
+    to a reference to the buffer's value after the call. The graph of a `Subgraph` has
+    in `rounded` the positions of the outputs that a run in bf16 returns in that type.
     """
 
     inputs: Sequence[Input]

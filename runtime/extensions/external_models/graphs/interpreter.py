@@ -100,7 +100,7 @@ def run_graph(
 ) -> tuple[list[Any], dict[str, Any]]:
     """Returns a graph's outputs, and the new values of buffers, pooled over `axes`.
 
-    `indices` and `learned` are those of a `Piece`, if the graph is part of another.
+    `indices` and `learned` are those of a `Subgraph`, if the graph is part of another.
 
     Raises:
         ValueError: If an operator refuses its arguments, or a result is too large.

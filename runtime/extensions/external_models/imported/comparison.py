@@ -34,7 +34,10 @@ from diamond.runtime.extensions.external_models.graphs.graph import (
 )
 from diamond.runtime.extensions.external_models.graphs.interpreter import run_graph
 from diamond.runtime.extensions.external_models.graphs.operators.table import OPERATORS
-from diamond.runtime.extensions.external_models.graphs.pieces import Piece, cut_pieces
+from diamond.runtime.extensions.external_models.graphs.subgraphs import (
+    Subgraph,
+    cut_subgraphs,
+)
 from diamond.runtime.extensions.external_models.imported.sliced_weights import (
     SLICED_OPERATORS,
     SlicedWeights,
@@ -46,50 +49,51 @@ TOLERANCE = 1e-3
 # Up to the first of these fractions, a block's difference counts as rounding. Beyond
 # the second, the block is refused at once.
 ROUNDING, BLOCK_TOLERANCE = 1e-4, 1e-2
-# A piece that reads fewer values takes longer to compile than to run.
-_SMALL_PIECE = 2**20
+# A subgraph that reads fewer values takes longer to compile than to run.
+_SMALL_SUBGRAPH = 2**20
 _run_unoptimized = jax.jit(run_graph, static_argnums=0, compiler_options=UNOPTIMIZED)
 _attend = OPERATORS["scaled_dot_product_attention"]
 
 
 class Repeat(NamedTuple):
-    """The piece of a block, and the name of the first block of its kind."""
+    """The subgraph of a block, and the name of the first block of its kind."""
 
-    piece: Piece
+    subgraph: Subgraph
     source: str
 
 
 def list_repeats(model: GraphModel) -> list[Repeat]:
     """Returns the repeats that only map the result of the block before to their own."""
     graph = model.graphs["eval"]
-    pieces = cut_pieces(model, graph)
-    calls = Counter(piece.block for piece in pieces)
+    subgraphs = cut_subgraphs(model, graph)
+    calls = Counter(subgraph.block for subgraph in subgraphs)
     sources: dict[Hashable, str] = {}
     repeats = []
-    for before, piece in itertools.pairwise(pieces):
-        learned = tuple(piece.reads[at] for at in piece.learned)
-        kind = piece.graph, *(ref for ref in piece.reads if ref not in learned)
-        # A piece may end with code that the model runs between two blocks.
+    for before, subgraph in itertools.pairwise(subgraphs):
+        learned = tuple(subgraph.reads[at] for at in subgraph.learned)
+        kind = subgraph.graph, *(ref for ref in subgraph.reads if ref not in learned)
+        # A subgraph may end with code that the model runs between two blocks.
         makers = [
             graph.nodes[x.key].block
-            for x in (*learned, *piece.writes)
+            for x in (*learned, *subgraph.writes)
             if x.kind == "node"
         ]
-        is_plain = learned == before.writes and makers == [before.block, piece.block]
-        if kind in sources and is_plain and before.block and calls[piece.block] == 1:
-            repeats.append(Repeat(piece, sources[kind]))
-        sources.setdefault(kind, piece.block)
+        is_plain = learned == before.writes and makers == [before.block, subgraph.block]
+        if kind in sources and is_plain and before.block and calls[subgraph.block] == 1:
+            repeats.append(Repeat(subgraph, sources[kind]))
+        sources.setdefault(kind, subgraph.block)
     return repeats
 
 
 def confirm_repeats(repeats: Iterable[Repeat], verified: GraphModel) -> list[Repeat]:
     """Returns the repeats that are of their source's kind in `verified` too."""
-    sources = {piece.block: source for piece, source in list_repeats(verified)}
+    sources = {subgraph.block: source for subgraph, source in list_repeats(verified)}
     # Two kinds may be one on a short row, which makes a source itself a repeat there.
     return [
         repeat
         for repeat in repeats
-        if sources.get(repeat.piece.block) == sources.get(repeat.source, repeat.source)
+        if sources.get(repeat.subgraph.block)
+        == sources.get(repeat.source, repeat.source)
     ]
 
 
@@ -113,19 +117,20 @@ class Comparison:
         x: Any,
         skipped: Iterable[Repeat] = (),
     ) -> None:
-        self.skipped = {repeat.piece.block: repeat for repeat in skipped}
+        self.skipped = {repeat.subgraph.block: repeat for repeat in skipped}
         self._model, self._weights = model, weights
         self._graph = model.graphs["eval"]
-        # `cut_pieces` cuts wherever the nodes' block changes. With these labels, each
-        # node with a large weight becomes a piece too, and all tensors become inputs.
+        # `cut_subgraphs` cuts wherever the nodes' block changes. With these labels,
+        # each node with a large weight becomes a subgraph too, and all tensors become
+        # inputs.
         nodes = [
             node._replace(block=f"{node.block}#{at if self._is_sliced(node) else ''}")
             for at, node in enumerate(self._graph.nodes)
         ]
-        pieces = cut_pieces(model, replace(self._graph, nodes=nodes))
-        self._num_readers = Counter(ref for piece in pieces for ref in piece.reads)
-        # The last piece has no nodes, and only reads the logits.
-        spans = itertools.groupby(pieces[:-1], lambda x: x.block.partition("#")[0])
+        subgraphs = cut_subgraphs(model, replace(self._graph, nodes=nodes))
+        self._num_readers = Counter(ref for x in subgraphs for ref in x.reads)
+        # The last subgraph has no nodes, and only reads the logits.
+        spans = itertools.groupby(subgraphs[:-1], lambda x: x.block.partition("#")[0])
         self._spans = deque((block, [*span]) for block, span in spans)
         self._values = {Ref("input", 0): x}
         self._suspect = ""
@@ -136,19 +141,19 @@ class Comparison:
     def advance(self, until: str | None = None) -> None:
         """Runs the graph up to a block, and raises `ValueError` at a wrong one."""
         while self._spans and self._spans[0][0] != until:
-            block, pieces = self._spans.popleft()
+            block, subgraphs = self._spans.popleft()
             if repeat := self.skipped.get(block):
-                [position] = repeat.piece.learned
-                [result] = repeat.piece.writes
-                self._values[result] = self._values[repeat.piece.reads[position]]
-            for piece in pieces:
+                [position] = repeat.subgraph.learned
+                [result] = repeat.subgraph.writes
+                self._values[result] = self._values[repeat.subgraph.reads[position]]
+            for subgraph in subgraphs:
                 if not repeat:
-                    results = self._run(piece)
-                    self._values.update(zip(piece.writes, results, strict=True))
-                self._num_readers.subtract(piece.reads)
+                    results = self._run(subgraph)
+                    self._values.update(zip(subgraph.writes, results, strict=True))
+                self._num_readers.subtract(subgraph.reads)
                 live = (x for x in self._values.items() if self._num_readers[x[0]])
                 self._values = dict(live)
-            written = (ref for piece in pieces for ref in piece.writes)
+            written = (ref for subgraph in subgraphs for ref in subgraph.writes)
             self._compare(block, [ref for ref in written if ref in self._values])
 
     def finish(self, logits: Any) -> str:
@@ -173,19 +178,19 @@ class Comparison:
         is_constant = ref.kind == "constant"
         return self._graph.constants[ref.key] if is_constant else self._values[ref]
 
-    def _run(self, piece: Piece) -> Any:
-        node = self._graph.nodes[piece.indices[-1]]
-        if piece.writes and self._is_sliced(node):
+    def _run(self, subgraph: Subgraph) -> Any:
+        node = self._graph.nodes[subgraph.indices[-1]]
+        if subgraph.writes and self._is_sliced(node):
             operator = getattr(self._weights, node.op.partition(".")[0])
             args = {**node.args, "weight": node.args["weight"].key}
             return [operator(**map_refs(self._read, args))]
-        inputs = [*map(self._read, piece.reads)]
-        is_small = sum(x.size for x in jax.tree.leaves(inputs)) < _SMALL_PIECE
+        inputs = [*map(self._read, subgraph.reads)]
+        is_small = sum(x.size for x in jax.tree.leaves(inputs)) < _SMALL_SUBGRAPH
         run = _run_unoptimized if is_small else run_graph
         rows = {} if is_small else {"scaled_dot_product_attention": _attend_by_heads}
         with jax.default_matmul_precision("highest"), mock.patch.dict(OPERATORS, rows):
-            outputs, _ = run(piece.graph, inputs, {}, jax.random.key(0))
-        # Otherwise the weights of many pieces might wait in JAX's queue.
+            outputs, _ = run(subgraph.graph, inputs, {}, jax.random.key(0))
+        # Otherwise the weights of many subgraphs might wait in JAX's queue.
         return jax.block_until_ready(outputs)
 
     def _compare(self, block: str, results: list[Ref]) -> None:

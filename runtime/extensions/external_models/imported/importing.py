@@ -51,7 +51,7 @@ from diamond.runtime.extensions.external_models.graphs.interpreter import run_gr
 from diamond.runtime.extensions.external_models.graphs.operators.attention import (
     CAUSAL_ATTENTION,
 )
-from diamond.runtime.extensions.external_models.graphs.pieces import (
+from diamond.runtime.extensions.external_models.graphs.subgraphs import (
     describe_blocks,
     describe_cuts,
 )
@@ -289,7 +289,7 @@ def _verify(
             return comparison.finish(logits), logits.shape[-1]
 
     repeats = list_repeats(stored) if x.ndim == 2 else []
-    blocks = (stored.list_shapes(repeat.piece.block) for repeat in repeats)
+    blocks = (stored.list_shapes(repeat.subgraph.block) for repeat in repeats)
     shapes = (shape for block in blocks for shape, _ in block.values())
     if sum(map(math.prod, shapes)) * (x.size - SHORT_ROW) > _LEAST_SAVING:
         try:

@@ -157,7 +157,7 @@ class Layout(NamedTuple):
 
         Tensors that were cut from the same published one must be passed together.
         """
-        pieces: dict[str, dict[tuple[int, ...], Deferred]] = {}
+        cuts: dict[str, dict[tuple[int, ...], Deferred]] = {}
         for name in sorted(tensors.keys() & self.tensors.keys()):
             recipe = self.tensors[name]
             tensor = defer(tensors[name])  # A stack then works out its type only once.
@@ -166,13 +166,13 @@ class Layout(NamedTuple):
                 shape = Part((), part.shape, cut=part.cut).make_blank().shape
                 for row, key in enumerate(part.names):
                     read = partial(_read_back, tensor, part, shape, corner.copy(), row)
-                    piece = Deferred(shape, tensor.dtype, read)
-                    pieces.setdefault(key, {})[part.cut or (0,)] = piece
+                    deferred = Deferred(shape, tensor.dtype, read)
+                    cuts.setdefault(key, {})[part.cut or (0,)] = deferred
                 if len(recipe.parts) > 1:
                     corner[recipe.dim] += part.make_blank().shape[recipe.dim]
         whole = {
             key: defer(_join([by_cut[x] for x in sorted(by_cut)], min(by_cut)[0]))
-            for key, by_cut in pieces.items()
+            for key, by_cut in cuts.items()
         }
         return whole | {k: whole[x] for k, x in self.copies.items() if x in whole}
 

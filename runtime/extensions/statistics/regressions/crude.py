@@ -90,7 +90,7 @@ def _pack(parts: Sequence[Arrays], forms: Sequence[Arrays]) -> Array:
 def _unpack(vector: Array, forms: Sequence[Arrays]) -> list[Arrays]:
     """Cuts the result of `_pack` into dicts with the keys and shapes of `forms`."""
     ends = np.cumsum([x.size for form in forms for x in form.values()])
-    pieces = iter(np.split(vector.copy(), ends))
+    arrays = iter(np.split(vector.copy(), ends))
     return [
-        {k: next(pieces).reshape(x.shape) for k, x in form.items()} for form in forms
+        {k: next(arrays).reshape(x.shape) for k, x in form.items()} for form in forms
     ]

@@ -17,7 +17,7 @@ from diamond.runtime.base.storage.caches.rule import Stamp, stamp_file
 
 # Parquet footers with many row groups are large, so only recent ones are cached.
 FOOTER_CACHE_SIZE = 32
-# Each column gets a buffer of this size when a row group is read in pieces.
+# Each column gets a buffer of this size when a row group is read in slabs.
 BUFFER_BYTES = 2**16
 # The schema's metadata has the vector length of parsed libsvm data under this key.
 WIDTH_KEY = b"width"
@@ -75,10 +75,10 @@ class ParquetReader:
                 block_index, columns=list(columns), use_threads=False
             )
 
-    def iter_pieces(
+    def iter_slabs(
         self, block_index: int, columns: Sequence[str], num_rows: int
     ) -> Iterator[pa.Table]:
-        """Reads one row group in pieces of `num_rows`, which bounds the memory."""
+        """Reads one row group in slabs of `num_rows`, which bounds the memory."""
         footer = _read_footer(self._path, stamp_file(self._path))
         with pq.ParquetFile(
             self._path, metadata=footer, buffer_size=BUFFER_BYTES, pre_buffer=False

@@ -103,7 +103,7 @@ class TableFile(NamedTuple):
         rules: The ways in which an older release read files, which a run keeps if it
             began under that release (`data/old_formats.py`).
         is_exact: Whether the file is read for learning by sums, which takes float64 and
-            reads in pieces (`pieces.py`).
+            reads in slabs (`slabs.py`).
         sheet_rows: The number of each row in its sheet, if the file is a workbook.
         described: The columns that a site renames, recodes or converts to another unit,
             as its `--site-data` file says.

@@ -40,7 +40,7 @@ from diamond.runtime.extensions.tables.files.formats import (
 from diamond.runtime.failures import DataError
 
 MAX_ROW_BYTES = 64 * 2**20
-# Lines are counted in pieces of this size, which fit the processor's cache.
+# Lines are counted in slabs of this size, which fit the processor's cache.
 COUNTED_BYTES = 2**17
 # A spreadsheet often ends with a row of totals, which is not an example and is refused.
 # It is sought among this many last rows, since a row of means or a note may follow it.
@@ -77,7 +77,7 @@ def count_lines(data: bytes | bytearray) -> int:
         count += int(np.count_nonzero(is_feed[:COUNTED_BYTES]))
         if data.find(b"\r", start, stop) >= 0:
             # A carriage return ends a line unless a line feed follows, which may be
-            # the first byte of the next piece.
+            # the first byte of the next slab.
             is_end = characters[start:stop] == ord("\r")
             is_end[: len(is_feed) - 1] &= ~is_feed[1:]
             count += int(np.count_nonzero(is_end))

@@ -35,8 +35,8 @@ from diamond.runtime.extensions.tables.description import get_digests
 from diamond.runtime.extensions.tables.files.cells import widen_as_written
 from diamond.runtime.extensions.tables.files.columns import read_numbers, read_strings
 from diamond.runtime.extensions.tables.files.digests import hash_file_ends
-from diamond.runtime.extensions.tables.files.pieces import iter_pieces
 from diamond.runtime.extensions.tables.files.reading import Reading
+from diamond.runtime.extensions.tables.files.slabs import iter_slabs
 from diamond.runtime.extensions.tables.files.source import RowBlock
 from diamond.runtime.extensions.tables.rows.inputs import InputEncoder
 from diamond.runtime.extensions.tables.rows.layout import read_features
@@ -261,18 +261,16 @@ class ExampleReader:
         Raises:
             DataError: If the block is unreadable, has changed or has invalid values.
         """
-        batches, masks = zip(*self.iter_pieces(block_index), strict=True)
+        batches, masks = zip(*self.iter_slabs(block_index), strict=True)
         if len(batches) == 1:
             return batches[0], masks[0]
         return concat_batches(batches), np.concatenate(masks)
 
-    def iter_pieces(
-        self, block_index: int
-    ) -> Iterator[tuple[Batch, NDArray[np.bool_]]]:
-        """Yields the result of `read` in pieces.
+    def iter_slabs(self, block_index: int) -> Iterator[tuple[Batch, NDArray[np.bool_]]]:
+        """Yields the result of `read` in slabs.
 
-        In learning by sums, a large block is split into pieces that fit the processor's
-        cache. Otherwise the block is one piece.
+        In learning by sums, a large block is split into slabs that fit the processor's
+        cache. Otherwise the block is one slab.
         """
         config, layout, stats, _, text, _ = self.encoder
         block = self.blocks[block_index]
@@ -288,14 +286,14 @@ class ExampleReader:
         checksums = self._checksums[block.file.path]
         check = functools.partial(checksums.check, self._index_in_file[block_index])
         bit_sums = np.zeros(layout.numeric_width + 1, np.uint64)
-        for piece, rows in iter_pieces(block, columns, len(bit_sums)):
-            numbers, targets = read_features(piece, layout), self._read_targets(piece)
+        for slab, rows in iter_slabs(block, columns, len(bit_sums)):
+            numbers, targets = read_features(slab, layout), self._read_targets(slab)
             # A block's checksum reveals whether its data changes during the run. It
             # covers the raw values. Imputed and scaled values depend on the means of
             # the whole table, so a change in one block would alter the checksums of
             # all.
             if not self.is_exact:
-                raw = b"\0".join(text.read(piece)) if text else numbers.data
+                raw = b"\0".join(text.read(slab)) if text else numbers.data
                 check(raw, targets.data)
             elif not is_checked:
                 # The values' bits are added up as integers, and only those sums are
@@ -304,11 +302,11 @@ class ExampleReader:
                 bit_sums[:-1] += numbers.view(np.uint64).sum(axis=0)
                 bit_sums[-1:] += targets.view(f"u{targets.itemsize}").sum()
             is_finite = is_checked and config.missing != "mean"
-            inputs = self.encoder.encode(piece, numbers, is_finite=is_finite)
+            inputs = self.encoder.encode(slab, numbers, is_finite=is_finite)
             batch: Batch = {"x": inputs, "y": targets}
-            batch |= self._roles.read(piece, block_index, rows)
+            batch |= self._roles.read(slab, block_index, rows)
             if config.weight:
-                weights = read_weights(piece, config.weight)
+                weights = read_weights(slab, config.weight)
                 # The rows' weights are scaled to a mean of 1 over the training set. A
                 # batch's total weight is then its number of rows on average, so the
                 # loss can divide by that number and need not add up the weights.

@@ -202,12 +202,12 @@ class InputEncoder(NamedTuple):
         offsets = np.cumsum([start, *map(len, self.stats.categories)])[:-1]
         for first in range(0, len(compact), EXPANDED_ROWS):
             span = slice(first, first + EXPANDED_ROWS)
-            source, piece = compact[span], inputs[span]
-            piece[:, :start] = source[:, :start]
+            source, target = compact[span], inputs[span]
+            target[:, :start] = source[:, :start]
             all_codes = source[:, start:].T.astype(np.int64)
             for codes, offset in zip(all_codes, offsets, strict=True):
                 rows = np.flatnonzero(codes >= 0)
-                piece[rows, offset + codes[rows]] = 1
+                target[rows, offset + codes[rows]] = 1
         return inputs
 
     def _fill_missing(self, block: RowBlock, numbers: Floats) -> None:

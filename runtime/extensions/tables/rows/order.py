@@ -10,8 +10,8 @@ same block. Every epoch, the blocks are shuffled and each lane takes a contiguou
 of that sequence.
 
 A lane interleaves W blocks at a time. Each block's rows are shuffled and split into W
-*pieces*. The lane hands out its rows in buffers called *ticks*. Tick t shuffles
-together the first piece of block t, the second piece of block t - 1, and so on.
+*portions*. The lane hands out its rows in buffers called *ticks*. Tick t shuffles
+together the first portion of block t, the second portion of block t - 1, and so on.
 Going on to the next tick thus reads one new block, whereas a jump to an arbitrary tick
 reads W blocks:
 
@@ -20,7 +20,7 @@ reads W blocks:
     block 1         1st   2nd   3rd      W = 3
     block 2               1st   2nd  ...
 
-The first ticks have too few earlier blocks, so they take their other pieces from the
+The first ticks have too few earlier blocks, so they take their other portions from the
 lane's last blocks. The rows that do not fill a last batch are skipped, and they are
 different ones in each epoch.
 """
@@ -48,7 +48,7 @@ class LaneSchedule(NamedTuple):
     Attributes:
         offset: Position of the lane's first block in the epoch's block sequence.
         blocks: `[blocks]`, indices of the lane's blocks in reading order.
-        bounds: `[blocks, W + 1]`, piece boundaries within each block's shuffled rows.
+        bounds: `[blocks, W + 1]`, portion boundaries within each block's shuffled rows.
         tick_ends: `[blocks]`, cumulative number of rows at the end of each tick.
     """
 
@@ -58,7 +58,7 @@ class LaneSchedule(NamedTuple):
     tick_ends: Integers
 
     def list_positions(self, tick: int) -> list[int]:
-        """Returns the indices into `blocks` of a tick's W pieces, the newest first."""
+        """Returns the indices into `blocks` of a tick's W portions, newest first."""
         num_blocks, num_bounds = self.bounds.shape
         return [(tick - age) % num_blocks for age in range(num_bounds - 1)]
 
@@ -141,12 +141,12 @@ class BlockOrder:
         # The first and last block may be shared with the neighboring lanes.
         first_rows = np.maximum(start - block_starts, 0)
         row_counts = np.minimum(stop, block_ends[span]) - block_starts - first_rows
-        num_pieces = min(self._num_interleaved, len(row_counts))
-        bounds = row_counts[:, None] * np.arange(num_pieces + 1) // num_pieces
-        piece_sizes = np.diff(bounds, axis=1)
-        # Piece number `age` of block b belongs to tick b + age, wrapping around after
+        num_portions = min(self._num_interleaved, len(row_counts))
+        bounds = row_counts[:, None] * np.arange(num_portions + 1) // num_portions
+        sizes = np.diff(bounds, axis=1)
+        # Portion number `age` of block b belongs to tick b + age, wrapping around after
         # the last tick.
-        tick_sizes = sum(np.roll(piece_sizes[:, age], age) for age in range(num_pieces))
+        tick_sizes = sum(np.roll(sizes[:, age], age) for age in range(num_portions))
         return LaneSchedule(
             first_position,
             blocks[span],

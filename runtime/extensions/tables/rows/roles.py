@@ -76,19 +76,19 @@ class RoleReader(NamedTuple):
             batch[OFFSET] = np.empty(0)
         return batch
 
-    def read(self, piece: RowBlock, block_index: int, rows: slice) -> Batch:
+    def read(self, slab: RowBlock, block_index: int, rows: slice) -> Batch:
         """Reads the events, offsets and clusters of some rows, or raises `DataError`.
 
-        `piece` has those rows, and `rows` is their position within the block
+        `slab` has those rows, and `rows` is their position within the block
         `block_index`.
         """
         batch = self.make_empty_batch()
         if CLUSTER in batch:
             batch[CLUSTER] = self.clusters[block_index][rows]
         if EVENT in batch:
-            batch[EVENT] = read_events(piece, self.config).astype(np.float64)
+            batch[EVENT] = read_events(slab, self.config).astype(np.float64)
         if OFFSET in batch:
-            batch[OFFSET] = read_offsets(piece, self.config)
+            batch[OFFSET] = read_offsets(slab, self.config)
         return batch
 
     def check_targets(self, block: RowBlock, name: str, targets: Floats) -> None:

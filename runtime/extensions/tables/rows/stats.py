@@ -28,7 +28,7 @@ from diamond.runtime.extensions.tables.files.columns import (
     read_strings,
     read_times,
 )
-from diamond.runtime.extensions.tables.files.pieces import iter_pieces
+from diamond.runtime.extensions.tables.files.slabs import iter_slabs
 from diamond.runtime.extensions.tables.files.source import (
     RowBlock,
     count_rows,
@@ -159,8 +159,8 @@ def scan_rows(
 
     def scan(index: int) -> TableStats:
         is_train = ~make_held_out_mask(index, blocks[index], config, split)
-        pieces = iter_pieces(blocks[index], columns, width)
-        parts = (_scan_block(x, config, layout, is_train[i], limit) for x, i in pieces)
+        slabs = iter_slabs(blocks[index], columns, width)
+        parts = (_scan_block(x, config, layout, is_train[i], limit) for x, i in slabs)
         return functools.reduce(merge_stats, parts)
 
     # The blocks are merged one by one, so that their statistics need not all stay in

@@ -2,8 +2,8 @@
 
 `BlockOrder` defines the shuffle and this module performs the reads. Each batch is split
 into *lanes*, row ranges that are fed by different blocks. A lane's rows arrive in
-*ticks*: shuffled buffers that hold one *piece* from each of several blocks. A block's
-*age* is the number of ticks since it was first used, and says which of its pieces a
+*ticks*: shuffled buffers that hold one *portion* from each of several blocks. A block's
+*age* is the number of ticks since it was first used, and says which of its portions a
 tick takes: the first at age 0, the second at age 1, and so on. While one tick is
 consumed, a thread pool loads the next.
 """
@@ -127,10 +127,8 @@ class StreamedTable:
     @functools.cached_property
     def _held_out(self) -> Batch:
         def read(block_index: int) -> Batch:
-            pieces = self._reader.iter_pieces(block_index)
-            return concat_batches(
-                [select_rows(x, np.flatnonzero(m)) for x, m in pieces]
-            )
+            slabs = self._reader.iter_slabs(block_index)
+            return concat_batches([select_rows(x, np.flatnonzero(m)) for x, m in slabs])
 
         if not self._held_out_blocks:
             return self._reader.make_empty_batch()
@@ -139,7 +137,7 @@ class StreamedTable:
 
     def iter_chunks(self, block_index: int, size: int) -> Iterator[Batch]:
         """Yields the training rows of a block in order, at most `size` at a time."""
-        for examples, is_held_out in self._reader.iter_pieces(block_index):
+        for examples, is_held_out in self._reader.iter_slabs(block_index):
             if is_held_out.any():
                 rows = np.flatnonzero(~is_held_out)
                 # Unlike `select_rows`, this indexing keeps the matrix column-major, as
@@ -187,9 +185,9 @@ class _LaneReader:
     pool: ThreadPoolExecutor
     # The ticks that are loaded or loading are keyed by (epoch, tick).
     _ticks: dict[tuple[int, int], Future[Batch]] = field(default_factory=dict)
-    # The pieces that later ticks will use are keyed by (epoch, block position), and
+    # The portions that later ticks will use are keyed by (epoch, block position), and
     # then by age.
-    _pieces: dict[tuple[int, int], dict[int, Batch]] = field(default_factory=dict)
+    _portions: dict[tuple[int, int], dict[int, Batch]] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def prefetch(self, epoch: int, start: int) -> None:
@@ -220,30 +218,30 @@ class _LaneReader:
         return self._ticks[key]
 
     def _read_tick(self, epoch: int, tick: int) -> Batch:
-        """Collects a tick's piece of each interleaved block, and shuffles them."""
+        """Collects a tick's portion of each interleaved block, and shuffles them."""
         schedule = self.order.schedule_lane(epoch, self.lane_index)
         keys = [(epoch, position) for position in schedule.list_positions(tick)]
-        pieces = []
+        portions = []
         # Adjacent ticks share most blocks. The lock keeps two ticks that load at the
         # same time from both reading them.
         with self._lock:
-            # The cached pieces of blocks that this tick does not use are dropped before
-            # new blocks are read. A new epoch replaces all of the lane's blocks at
-            # once, so keeping the old pieces until then could double the memory.
-            self._pieces = {key: self._pieces.get(key, {}) for key in keys}
+            # The cached portions of blocks that this tick does not use are dropped
+            # before new blocks are read. A new epoch replaces all of the lane's blocks
+            # at once, so keeping the old portions until then could double the memory.
+            self._portions = {key: self._portions.get(key, {}) for key in keys}
             for age, key in enumerate(keys):
-                if age not in self._pieces[key]:
-                    self._pieces[key] |= self._read_pieces(*key, first_age=age)
-                # Each piece belongs to exactly one tick, so it can leave the cache.
-                pieces.append(self._pieces[key].pop(age))
-        num_rows = sum(len(piece["y"]) for piece in pieces)
+                if age not in self._portions[key]:
+                    self._portions[key] |= self._read_portions(*key, first_age=age)
+                # Each portion belongs to exactly one tick, so it can leave the cache.
+                portions.append(self._portions[key].pop(age))
+        num_rows = sum(len(portion["y"]) for portion in portions)
         order = self.order.shuffle_tick(epoch, self.lane_index, tick, num_rows)
-        return select_rows(concat_batches(pieces), order)
+        return select_rows(concat_batches(portions), order)
 
-    def _read_pieces(
+    def _read_portions(
         self, epoch: int, position: int, first_age: int
     ) -> dict[int, Batch]:
-        """Reads and shuffles a block, and returns its pieces from `first_age` on."""
+        """Reads and shuffles a block, and returns its portions from `first_age` on."""
         schedule = self.order.schedule_lane(epoch, self.lane_index)
         block_index = int(schedule.blocks[position])
         bounds = schedule.bounds[position].tolist()

@@ -24,7 +24,7 @@ from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.core.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.corpus import read_ahead, remote_shards
-from diamond.runtime.core.data.corpus.sequence import Piece, TokenSequence
+from diamond.runtime.core.data.corpus.sequence import TokenSequence, TokenSpan
 from diamond.runtime.core.training.stop_requests import StopRequests
 from diamond.runtime.extensions.buckets import data_cache, ranges
 from diamond.runtime.failures import DataError, Failure
@@ -151,7 +151,7 @@ def test_reading_ahead_makes_few_requests_and_is_bounded(in_turn, monkeypatch):
     def find_windows(step):
         return np.zeros(3, int), 20_000 * np.arange(3) + 4 * step
 
-    text = TokenSequence([Piece("a", tokens.dtype, 0, len(tokens), fetch=fetch)])
+    text = TokenSequence([TokenSpan("a", tokens.dtype, 0, len(tokens), fetch=fetch)])
     reader = read_ahead.ReadAhead([text], find_windows, 5, len(tokens), 5000)
     reader.read(0, slice(None))
     assert sizes == [5, 5, 5]
@@ -363,7 +363,7 @@ def test_a_host_that_is_out_of_threads_does_not_wait_for_ever(monkeypatch):
 
     monkeypatch.setattr(read_ahead, "run_in_background", run_to_the_end)
     monkeypatch.setattr(read_ahead, "map_in_background", refuse)
-    piece = Piece(
+    piece = TokenSpan(
         "a", np.dtype("u1"), 0, 9, fetch=lambda at, n: bytes(range(at, at + n))
     )
     with waits.listen(lambda seconds: pytest.fail("no thread is fetching")):

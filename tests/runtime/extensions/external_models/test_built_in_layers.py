@@ -38,7 +38,7 @@ from diamond.runtime.extensions.external_models.graphs.operators.attention impor
     MASKED_ATTENTION,
 )
 from diamond.runtime.extensions.external_models.graphs.operators.table import OPERATORS
-from diamond.runtime.extensions.external_models.graphs.pieces import cut_graph
+from diamond.runtime.extensions.external_models.graphs.subgraphs import cut_graph
 from diamond.runtime.extensions.external_models.imported.attention_masks import (
     UnknownMaskError,
     replace_masks,
@@ -181,7 +181,7 @@ def test_masks_become_windows_and_the_blocks_stay_one_function(model):
     assert [graph.nodes[x.args["window"].key].args["s"] for x in calls] == [5, LENGTH]
     assert "eq.Tensor" not in {node.op for node in graph.nodes}
     _, chain, _ = cut_graph(model, graph).steps
-    assert len({piece.graph for piece in chain.pieces}) == 1
+    assert len({subgraph.graph for subgraph in chain.subgraphs}) == 1
 
 
 CHUNKS = np.arange(LENGTH) // 7

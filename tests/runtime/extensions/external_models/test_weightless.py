@@ -53,7 +53,7 @@ def test_an_import_reads_only_slices_and_gives_the_librarys_model(
     monkeypatch.setattr(sliced_weights.SlicedWeights, "read", read)
     monkeypatch.setattr(sliced_weights, "SLICE_VALUES", 5000)
     monkeypatch.setattr(sliced_weights, "MAX_LOGITS", 5000)
-    monkeypatch.setattr(comparison, "_SMALL_PIECE", 5000)
+    monkeypatch.setattr(comparison, "_SMALL_SUBGRAPH", 5000)
     monkeypatch.setattr(gauge, "FIRST_NOTE_SECONDS", -1)
     said = convert(name, length)
     assert 5000 <= max(sizes) < 5100

@@ -17,7 +17,7 @@ from diamond.runtime.core.training.metrics import read_records
 from diamond.runtime.extensions.policy import enforcement
 from diamond.runtime.extensions.statistics import rows as chunks
 from diamond.runtime.extensions.tables import open as table
-from diamond.runtime.extensions.tables.files import pieces
+from diamond.runtime.extensions.tables.files import slabs
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
@@ -58,7 +58,7 @@ CHIPS = "replicas over chip { }"
 @pytest.fixture
 def streamed(monkeypatch):
     monkeypatch.setattr(table, "MAX_IN_MEMORY_BYTES", 0)
-    monkeypatch.setattr(pieces, "PIECE_VALUES", 200)
+    monkeypatch.setattr(slabs, "SLAB_VALUES", 200)
 
 
 def assert_pooled(run_dir, rows=ROWS):
@@ -115,7 +115,7 @@ def test_a_sample_only_supplies_the_start(tmp_path, streamed, monkeypatch, misle
         rows = rows.set_column(1, "dose", pa.array(dose))
     write_sites(tmp_path, rows, 1, row_group_size=2000)
     text = write_scheme(1).replace("categories = [ward]; ", "").replace("2.0", "0.0")
-    monkeypatch.setattr(pieces, "PIECE_VALUES", 750)
+    monkeypatch.setattr(slabs, "SLAB_VALUES", 750)
     plain = train(tmp_path, text, "plain")
     monkeypatch.setattr(sampling, "MIN_ROWS_TO_SAMPLE", 1000)
     counts, make_chunk = [], chunks.make_rows
@@ -155,7 +155,7 @@ def test_a_change_in_the_middle_of_a_file_is_noticed_on_resuming(tmp_path, strea
         train(tmp_path, write_scheme(1))
 
 
-def test_an_error_in_a_piece_has_the_row_of_the_file(tmp_path, streamed):
+def test_an_error_in_a_slab_has_the_row_of_the_file(tmp_path, streamed):
     dose = pa.array(ROWS["dose"].to_numpy(), mask=np.arange(len(ROWS)) == 776)
     write_sites(tmp_path, ROWS.set_column(1, "dose", dose), 1, row_group_size=500)
     with pytest.raises(RunError, match=r"site0\.parquet, row 777: column `dose`"):

@@ -9,7 +9,7 @@ from diamond import SchemeError
 from diamond.runtime.core.data.old_formats import FORMAT_2
 from diamond.runtime.core.data.sites.flow import check_flow
 from diamond.runtime.extensions.tables import open as table_open
-from diamond.runtime.extensions.tables.files import pieces
+from diamond.runtime.extensions.tables.files import slabs
 from diamond.runtime.failures import DataError
 from tests.helpers.cohorts import Tables
 
@@ -56,7 +56,7 @@ def test_conditions_choose_rows(tables, name, conditions, kept):
 @pytest.mark.parametrize("model", [LOGISTIC, MLP])
 @pytest.mark.parametrize("is_streamed", [False, True])
 def test_only_kept_rows_shape_the_examples(tables, monkeypatch, model, is_streamed):
-    monkeypatch.setattr(pieces, "PIECE_VALUES", 12)
+    monkeypatch.setattr(slabs, "SLAB_VALUES", 12)
     if is_streamed:
         monkeypatch.setattr(table_open, "MAX_IN_MEMORY_BYTES", 0)
     x, arm = np.where(N % 5, N, np.nan), np.where(N < 30, "gone", "stays")
@@ -103,7 +103,7 @@ def test_any_column_in_use_makes_a_row_incomplete(tables):
 def test_a_refusal_names_the_true_line(
     tables, monkeypatch, settings, model, bad, message
 ):
-    monkeypatch.setattr(pieces, "PIECE_VALUES", 14)
+    monkeypatch.setattr(slabs, "SLAB_VALUES", 14)
     columns = {"y": [1] * 60, "z": [1] * 60, "x": list(N % 3)}
     for name, value in bad.items():
         columns[name][40] = value

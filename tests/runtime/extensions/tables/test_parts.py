@@ -130,7 +130,7 @@ def test_parts_have_every_record_once_and_know_their_place(chunk_bytes):
     ]
 
 
-def test_categories_are_expanded_alike_in_pieces(tmp_path, monkeypatch):
+def test_categories_are_expanded_alike_in_slabs(tmp_path, monkeypatch):
     write(tmp_path, COLUMNS)
     monkeypatch.setattr(inputs, "EXPANDED_ROWS", 7)
     rows = read(tmp_path)

@@ -12,7 +12,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.dsl.vocabulary.site_data import SiteColumn, SiteData
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.extensions.tables.files import pieces
+from diamond.runtime.extensions.tables.files import slabs
 from diamond.runtime.failures import DataError
 from tests.helpers.cohorts import Tables
 
@@ -40,7 +40,7 @@ def tables(tmp_path):
 
 @pytest.mark.parametrize("name", SPELLINGS)
 def test_the_follow_up_is_the_days_between_two_dates(tables, monkeypatch, name):
-    monkeypatch.setattr(pieces, "PIECE_VALUES", 16)
+    monkeypatch.setattr(slabs, "SLAB_VALUES", 16)
     a, b = ([*map(SPELLINGS[name], days)] for days in (STARTS, ENDS))
     tables.write(f"t0.{name}", a=a, B=b, **COLUMNS)
     # The code for a missing value is not sought among the computed days.

@@ -107,7 +107,7 @@ def test_a_host_reads_only_its_lanes(root: Path) -> None:
         data.batch_at(step, slice(2, 4))
     checksums = [file.checksums for file in data.fingerprint.files.values()]
     num_read = np.count_nonzero(np.concatenate(checksums))
-    # The pieces of the next epoch are read ahead.
+    # The portions of the next epoch are read ahead.
     assert num_read < len(np.concatenate(checksums)) / 2
 
 

@@ -41,7 +41,7 @@ def opened(root: Path, term: Text = TERM) -> Any:
 def test_documents_are_encoded_and_separated(root: Path) -> None:
     data = opened(root)
     assert list_tokens(data) == [2, 3, 4, 0, *[5, 5, 2, 1, 3, 4] * 3, 0]
-    assert (data.num_classes, data.separator, data.sources[""].pieces[0].dtype) == (
+    assert (data.num_classes, data.separator, data.sources[""].spans[0].dtype) == (
         6,
         0,
         np.uint16,

@@ -18,7 +18,7 @@ from diamond.runtime.base.weights.safetensors import read_tensors
 from diamond.runtime.extensions.external_models.graphs.graph import Node, Ref
 from diamond.runtime.extensions.external_models.graphs.interpreter import run_graph
 from diamond.runtime.extensions.external_models.graphs.module import GraphModule
-from diamond.runtime.extensions.external_models.graphs.pieces import cut_graph
+from diamond.runtime.extensions.external_models.graphs.subgraphs import cut_graph
 from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.deep_graphs import draw_weights, make_model, write_deep_model
 from tests.helpers.stages import simulate

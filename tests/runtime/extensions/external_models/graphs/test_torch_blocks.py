@@ -10,7 +10,9 @@ from diamond.compiler.parallelism.layers import block_loop
 from diamond.dsl.load import load_text
 from diamond.runtime.extensions.external_models.graphs.graph import describe_array
 from diamond.runtime.extensions.external_models.graphs.interpreter import run_graph
-from diamond.runtime.extensions.external_models.graphs.pieces import find_stage_obstacle
+from diamond.runtime.extensions.external_models.graphs.subgraphs import (
+    find_stage_obstacle,
+)
 from tests.runtime.extensions.external_models.graphs.architectures import (
     DECODER,
     ENCODER,

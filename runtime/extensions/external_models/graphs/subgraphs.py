@@ -1,8 +1,8 @@
-"""Cuts a graph into smaller ones: a *piece* for each block, and for the code between.
+"""Cuts a graph into *subgraphs*: one for each block, and for the code between.
 
 A model's *blocks* are its repeated layers, and each node of a graph names the block
 whose code made it. As a function of its own, a block can be recomputed in the backward
-pass. A block's piece names its tensors relative to the block, so blocks that compute
+pass. A block's subgraph names its tensors relative to the block, so blocks that compute
 the same function share one graph, which JAX traces only once.
 
 A *chain* is a call of all blocks of one list in turn, each on the results of the one
@@ -32,15 +32,15 @@ from diamond.runtime.extensions.external_models.graphs.graph import (
 MAX_KINDS = 2
 
 
-class Piece(NamedTuple):
+class Subgraph(NamedTuple):
     """Consecutive nodes of a graph, as a graph of their own.
 
     Attributes:
         graph: The nodes. Its `inputs` are left empty, since `reads` lists them.
         block: The name of the block, or "" for code outside the blocks.
         tensors: The tensors that `graph` reads or updates, by their names in it.
-        reads: The values of the whole graph that are the piece's inputs.
-        writes: The values of the whole graph that are the piece's outputs.
+        reads: The values of the whole graph that are the subgraph's inputs.
+        writes: The values of the whole graph that are the subgraph's outputs.
         indices: The index of each node in the whole graph, which seeds its draws.
         learned: The positions of the inputs that depend on parameters.
     """
@@ -58,19 +58,19 @@ class Chain(NamedTuple):
     """A call of all blocks of the model's main list.
 
     Attributes:
-        pieces: One piece for each block.
-        carried: For each piece, the positions of the inputs that the block before has
+        subgraphs: One subgraph for each block.
+        carried: For each of them, the positions of the inputs that the block before has
             computed. Its other inputs, such as a mask, are computed before the chain.
     """
 
-    pieces: Sequence[Piece]
+    subgraphs: Sequence[Subgraph]
     carried: Sequence[tuple[int, ...]]
 
 
 class CutGraph(NamedTuple):
     """A graph as its `steps`. `obstacle` says why its blocks are no chain, if so."""
 
-    steps: Sequence[Piece | Chain]
+    steps: Sequence[Subgraph | Chain]
     obstacle: str
 
 
@@ -88,17 +88,17 @@ def cut_graph(model: GraphModel, graph: Graph) -> CutGraph:
     return _cuts[graph]
 
 
-def list_pieces(steps: Sequence[Piece | Chain]) -> list[Piece]:
-    """Returns the steps of a graph, with each chain replaced by its pieces."""
-    return [y for x in steps for y in (x.pieces if isinstance(x, Chain) else [x])]
+def list_subgraphs(steps: Sequence[Subgraph | Chain]) -> list[Subgraph]:
+    """Returns the steps of a graph, with each chain replaced by its subgraphs."""
+    return [y for x in steps for y in (x.subgraphs if isinstance(x, Chain) else [x])]
 
 
 def _find_steps(model: GraphModel, graph: Graph) -> CutGraph:
-    pieces, names = cut_pieces(model, graph), model.main_blocks
+    subgraphs, names = cut_subgraphs(model, graph), model.main_blocks
     if model.has_built_in_layers:
-        pieces = _round_stream(pieces, names)
-    steps: list[Piece | Chain] = []
-    rest = pieces
+        subgraphs = _round_stream(subgraphs, names)
+    steps: list[Subgraph | Chain] = []
+    rest = subgraphs
     while rest:
         if not names or rest[0].block not in names:
             step, *rest = rest
@@ -108,80 +108,88 @@ def _find_steps(model: GraphModel, graph: Graph) -> CutGraph:
         try:
             steps.append(_link_chain(model, blocks, rest))
         except ValueError as error:
-            return CutGraph(pieces, str(error))
-    if len(steps) == len(pieces):
-        return CutGraph(pieces, HostObstacle.NO_LIST)
+            return CutGraph(subgraphs, str(error))
+    if len(steps) == len(subgraphs):
+        return CutGraph(subgraphs, HostObstacle.NO_LIST)
     return CutGraph(steps, "")
 
 
-def _round_stream(pieces: list[Piece], names: Sequence[str]) -> list[Piece]:
+def _round_stream(subgraphs: list[Subgraph], names: Sequence[str]) -> list[Subgraph]:
     """Marks the activations that enter or leave the named blocks as `rounded`.
 
     What depends on no parameter, such as the angles of positions, stays exact.
     """
-    blocks = [piece for piece in pieces if piece.block in names]
-    learned = {piece.reads[at] for piece in pieces for at in piece.learned}
+    blocks = [subgraph for subgraph in subgraphs if subgraph.block in names]
+    learned = {subgraph.reads[at] for subgraph in subgraphs for at in subgraph.learned}
     # Equal blocks must get equal types, or they could not run as a loop. That fails if
     # the first takes plain data in the place where the others take an activation.
     if len({(x.graph, x.learned) for x in blocks}) > len({x.graph for x in blocks}):
-        return pieces
-    stream = learned & {ref for piece in blocks for ref in piece.reads + piece.writes}
+        return subgraphs
+    stream = learned & {ref for x in blocks for ref in x.reads + x.writes}
     replace_once = functools.cache(replace)  # Equal blocks must keep sharing a graph.
 
-    def mark(piece: Piece) -> Piece:
-        positions = (at for at, ref in enumerate(piece.writes) if ref in stream)
-        return piece._replace(graph=replace_once(piece.graph, rounded=tuple(positions)))
+    def mark(subgraph: Subgraph) -> Subgraph:
+        positions = (at for at, ref in enumerate(subgraph.writes) if ref in stream)
+        return subgraph._replace(
+            graph=replace_once(subgraph.graph, rounded=tuple(positions))
+        )
 
-    return [*map(mark, pieces[:-1]), pieces[-1]]
+    return [*map(mark, subgraphs[:-1]), subgraphs[-1]]
 
 
 def _link_chain(
-    model: GraphModel, pieces: Sequence[Piece], later: Sequence[Piece]
+    model: GraphModel, subgraphs: Sequence[Subgraph], later: Sequence[Subgraph]
 ) -> Chain:
-    """Returns the pieces as a chain, or raises `ValueError` with the reason.
+    """Returns the subgraphs as a chain, or raises `ValueError` with the reason.
 
-    `later` has all pieces that follow them in the graph.
+    `later` has all subgraphs that follow them in the graph.
     """
     names = model.main_blocks
-    if tuple(piece.block for piece in pieces) != names:
+    if tuple(subgraph.block for subgraph in subgraphs) != names:
         raise ValueError("the model does not call them once each, in their order")
-    for piece in pieces:
-        if model.list_shapes(piece.block) != model.list_shapes(names[0]):
-            raise ValueError(f"`{piece.block}` has other tensors than `{names[0]}`")
-    computed = {ref for piece in pieces for ref in piece.writes}
+    for subgraph in subgraphs:
+        if model.list_shapes(subgraph.block) != model.list_shapes(names[0]):
+            raise ValueError(f"`{subgraph.block}` has other tensors than `{names[0]}`")
+    computed = {ref for subgraph in subgraphs for ref in subgraph.writes}
     carried: dict[Graph, tuple[int, ...]] = {}
-    for before, piece in itertools.pairwise(pieces):
-        if computed.intersection(piece.reads) != set(before.writes):
-            raise ValueError(f"`{piece.block}` does not read just the block before it")
-        positions = tuple(map(piece.reads.index, before.writes))
-        if carried.setdefault(piece.graph, positions) != positions:
-            raise ValueError(f"`{piece.block}` takes its input in another place")
+    for before, subgraph in itertools.pairwise(subgraphs):
+        if computed.intersection(subgraph.reads) != set(before.writes):
+            raise ValueError(
+                f"`{subgraph.block}` does not read just the block before it"
+            )
+        positions = tuple(map(subgraph.reads.index, before.writes))
+        if carried.setdefault(subgraph.graph, positions) != positions:
+            raise ValueError(f"`{subgraph.block}` takes its input in another place")
     # A chain returns only the last block's results. Some heads, such as those for
     # segmentation, also read what earlier blocks have computed.
-    needed = {ref for piece in later for ref in piece.reads}
-    for piece in pieces[:-1]:
-        if not needed.isdisjoint(piece.writes):
-            raise ValueError(f"the code after them reads the output of `{piece.block}`")
+    needed = {ref for subgraph in later for ref in subgraph.reads}
+    for subgraph in subgraphs[:-1]:
+        if not needed.isdisjoint(subgraph.writes):
+            raise ValueError(
+                f"the code after them reads the output of `{subgraph.block}`"
+            )
     # If no later block is of the first one's kind, its input is what has been learned.
-    carried.setdefault(pieces[0].graph, tuple(sorted(pieces[0].learned)))
+    carried.setdefault(subgraphs[0].graph, tuple(sorted(subgraphs[0].learned)))
     if len(carried) > MAX_KINDS:
         raise ValueError(f"they compute {len(carried)} different functions")
-    forms = {(len(carried[x.graph]), len(x.writes), *x.graph.updates) for x in pieces}
-    if len(forms) > 1 or len(pieces[0].writes) != len(carried[pieces[0].graph]):
+    forms = {
+        (len(carried[x.graph]), len(x.writes), *x.graph.updates) for x in subgraphs
+    }
+    if len(forms) > 1 or len(subgraphs[0].writes) != len(carried[subgraphs[0].graph]):
         raise ValueError("they differ in what they take, return or update")
     # A stage would compute the further inputs of a chain by itself, and so would hold
     # a table with a part for each block, which can be most of a model.
     sides = {
         frozenset(x.reads[at] for at in x.learned.difference(carried[x.graph]))
-        for x in pieces
+        for x in subgraphs
     }
-    if len(sides) > MAX_KINDS or len(sides) == len(pieces):
+    if len(sides) > MAX_KINDS or len(sides) == len(subgraphs):
         raise ValueError("each gets values of its own that depend on parameters")
-    return Chain(pieces, [carried[piece.graph] for piece in pieces])
+    return Chain(subgraphs, [carried[subgraph.graph] for subgraph in subgraphs])
 
 
-def cut_pieces(model: GraphModel, graph: Graph) -> list[Piece]:
-    """Returns a graph's pieces in their order. The last one is outside the blocks."""
+def cut_subgraphs(model: GraphModel, graph: Graph) -> list[Subgraph]:
+    """Returns a graph's subgraphs in order. The last one is outside the blocks."""
     spans = _list_spans(model, graph)
     span_of = {index: at for at, (_, indices) in enumerate(spans) for index in indices}
     updates: list[dict[str, Ref]] = [{} for _ in spans]
@@ -199,27 +207,27 @@ def cut_pieces(model: GraphModel, graph: Graph) -> list[Piece]:
         map_refs(refs.append, node.args)
         if not learned.isdisjoint(refs):
             learned.add(Ref("node", index))
-    # The pieces are cut from the last to the first, since a piece must return what the
-    # later ones read.
-    pieces: list[Piece] = []
+    # The subgraphs are cut from the last to the first, since a subgraph must return
+    # what the later ones read.
+    subgraphs: list[Subgraph] = []
     needed: set[Ref] = set()
     graphs: dict[Any, Graph] = {}
     for (block, indices), changes in zip(spans[::-1], updates[::-1], strict=True):
         own = [Ref("node", index) for index in indices]
-        writes = [ref for ref in own if ref in needed] if pieces else graph.outputs
-        piece = _make_piece(model, graph, block, own, writes, changes)
-        code = piece.graph
+        writes = [ref for ref in own if ref in needed] if subgraphs else graph.outputs
+        subgraph = _make_subgraph(model, graph, block, own, writes, changes)
+        code = subgraph.graph
         form = repr(([node[:3] for node in code.nodes], code.outputs, code.updates))
         constants = [(x.dtype, x.shape, x.tobytes()) for x in code.constants]
-        positions = (at for at, ref in enumerate(piece.reads) if ref in learned)
+        positions = (at for at, ref in enumerate(subgraph.reads) if ref in learned)
         code = graphs.setdefault((form, *constants), code)
-        pieces.append(piece._replace(graph=code, learned=frozenset(positions)))
-        needed.update(piece.reads)
-    return pieces[::-1]
+        subgraphs.append(subgraph._replace(graph=code, learned=frozenset(positions)))
+        needed.update(subgraph.reads)
+    return subgraphs[::-1]
 
 
 def _list_spans(model: GraphModel, graph: Graph) -> list[tuple[str, list[int]]]:
-    """Returns the block and the indices of the nodes of each piece."""
+    """Returns the block and the indices of the nodes of each subgraph."""
     nodes, order = graph.nodes, {name: at for at, name in enumerate(model.blocks)}
     indices = (index for index, node in enumerate(nodes) if not _is_size(node))
     spans: list[tuple[str, list[int]]] = []
@@ -275,15 +283,15 @@ def _is_size(node: Node) -> bool:
     return node.op.startswith(("sym_", "size_"))
 
 
-def _make_piece(
+def _make_subgraph(
     model: GraphModel,
     graph: Graph,
     block: str,
     own: Sequence[Ref],
     writes: Sequence[Ref],
     updates: dict[str, Ref],
-) -> Piece:
-    """Copies the nodes `own` of `graph` into a piece, and renumbers all references."""
+) -> Subgraph:
+    """Copies the nodes `own` of `graph` into a subgraph, and renumbers references."""
     prefix = block and f"{block}."
     nodes: list[Node] = []
     indices, reads, constants = list[int](), list[Ref](), list[Any]()
@@ -299,8 +307,8 @@ def _make_piece(
         if ref in renamed:
             return renamed[ref]
         is_variable = ref.kind == "tensor" and model.tensors[ref.key].kind != "constant"
-        # A size would become an array on its way from piece to piece, and could then
-        # not be used in a shape. So each piece computes the sizes that it needs.
+        # A size would become an array on its way between subgraphs, and could then not
+        # be used in a shape. So each subgraph computes the sizes that it needs.
         if ref.kind == "node" and _is_size(graph.nodes[ref.key]):
             copy(ref)
         elif is_variable and ref.key.startswith(prefix):
@@ -319,7 +327,9 @@ def _make_piece(
     changes = {rename(Ref("tensor", k)).key: rename(x) for k, x in updates.items()}
     tensors = tuple(ref.key for ref in renamed.values() if ref.kind == "tensor")
     code = Graph((), constants, nodes, outputs, changes)
-    return Piece(code, block, tensors, (*reads,), (*writes,), (*indices,), frozenset())
+    return Subgraph(
+        code, block, tensors, (*reads,), (*writes,), (*indices,), frozenset()
+    )
 
 
 def describe_blocks(model: GraphModel) -> dict[str, Any]:
@@ -365,8 +375,8 @@ def find_stage_obstacle(model: GraphModel) -> str:
     train, names = model.graphs["train"], model.main_blocks
     if train.updates:
         return HostObstacle.UPDATES
-    pieces = list_pieces(cut_graph(model, train).steps)
-    called = [piece.block for piece in pieces if piece.block in names]
+    subgraphs = list_subgraphs(cut_graph(model, train).steps)
+    called = [subgraph.block for subgraph in subgraphs if subgraph.block in names]
     for before, block in itertools.pairwise(called):
         if names.index(block) < names.index(before):
             return HostObstacle.BACKWARDS.format(before, block)
@@ -375,7 +385,7 @@ def find_stage_obstacle(model: GraphModel) -> str:
         if obstacle:
             return obstacle
         for chain in (step for step in steps if isinstance(step, Chain)):
-            pairs = zip(chain.pieces, chain.carried, strict=True)
-            if any(piece.learned.difference(carried) for piece, carried in pairs):
+            pairs = zip(chain.subgraphs, chain.carried, strict=True)
+            if any(subgraph.learned.difference(carried) for subgraph, carried in pairs):
                 return "beside their input, they get values that depend on parameters"
     return ""
