@@ -2,10 +2,11 @@
 
 Tables have their own `Source`, and all other kinds share the one named `EXAMPLES`. To
 add a kind of data, write its reader and give it a row in `data/open.py`. If the reader
-lies in a folder that `data/` must not import, such as `hub/`, give it a branch in
-`_read` instead. The new kind then works at federated sites too, provided that the sites
-need to agree on nothing but their tokenizer and their classes. If they must share more,
-as tables do with the means of their columns, the kind needs a `Source` of its own.
+lies in a folder that `data/` must not import, such as `extensions/`, give it a branch
+in `_read` instead. The new kind then works at federated sites too, provided that the
+sites need to agree on nothing but their tokenizer and their classes. If they must share
+more, as tables do with the means of their columns, the kind needs a `Source` of its
+own.
 """
 
 from typing import Any
