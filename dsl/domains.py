@@ -1,4 +1,4 @@
-"""Reads the `vary` block into domains.
+"""Parses the `vary` block into the search space of each hyperparameter.
 
 The block has no declarations of its own. Each end of a range and each item of a list is
 put in its place as by `--set`, and the file is read again: what that reports anew is

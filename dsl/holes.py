@@ -1,8 +1,8 @@
-"""Finds the words `auto` in a file, and puts values in their place.
+"""Finds the settings that a `.diamond` file leaves as `auto`, and fills them in.
 
     replicas over site { consistency = local(every = auto); compression = auto }
 
-Each such word is a *hole*: an open path, to which a line of `vary` may give its values.
+Each `auto` is a *hole*: an open path, to which a line of `vary` may give its values.
 The planner tries values with `load_filled`, which edits the syntax tree, so that
 diagnostics point at the user's text. `fill_holes` writes the same values into the text,
 and `list_overrides` gives them as options for `--set`.

@@ -1,4 +1,4 @@
-"""Names what a run may ask for that not every engine or command provides.
+"""Lists the features and options that only some engines or commands support.
 
 A *need* is such a feature of a scheme, the user's declaration of a run, and an *option*
 is such a wish on the command line. Each has a row in `support_table.py`, and

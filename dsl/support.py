@@ -1,4 +1,4 @@
-"""Refuses the features and options that `support_table.py` denies a runner.
+"""Rejects features and options that the chosen engine or command does not support.
 
 A *runner* is an engine or a command that executes a scheme. It calls `check_support`
 and `check_option_support`, and has no list of refusals of its own.

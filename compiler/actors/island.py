@@ -1,4 +1,4 @@
-"""The training step of one member that runs in a separate process.
+"""Builds the training step of one replica that runs in a separate process.
 
 A *member* is one model replica along the outermost mesh axis, and its *rank* is its
 index along that axis. An *island* is a member with a private mesh, in which that axis

@@ -1,4 +1,4 @@
-"""Adapts a member's compression state when it is late or its group changes size.
+"""Adapts a replica's compression state when it is late or its group is resized.
 
 With `--engine actors`, an exchange goes ahead with whichever members (model replicas)
 are on time. The state of a mixer, which computes the compressed mean, assumes a fixed

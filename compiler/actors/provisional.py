@@ -1,4 +1,4 @@
-"""Lets a member train on while the mean of a delayed exchange is on its way.
+"""Lets a replica keep training while a delayed all-reduce is in flight.
 
 Under `local(delay = d)` or `pipelined`, the collectives of a step affect only what the
 exchange stores: the pending mean in its rule's state, and the residuals of its mixer.

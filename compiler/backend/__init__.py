@@ -1,4 +1,4 @@
-"""Has what depends on the version of JAX, on XLA, or on the processor.
+"""Isolates the code that depends on the JAX version, on XLA, or on the processor.
 
 Nothing here knows a scheme or a plan. `compat/` is the folder to check when upgrading
 JAX. `convolutions/`, `row_products.py` and `fused_update.py` make steps faster on CPUs.

@@ -1,4 +1,4 @@
-"""How much of a link's time the computing hides.
+"""Estimates how much communication time is hidden by overlap with compute.
 
 A mean that is applied some steps later can cross while they compute. The steps then
 follow each other at the pace of the slowest of three chains: the device's own work,

@@ -1,4 +1,4 @@
-"""Words the errors of a plugin's codec or rule."""
+"""Formats error messages for a user-defined codec or consistency rule."""
 
 import inspect
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""Checks what only a trace can tell about the consistency rules of a plan.
+"""Checks a plan's consistency rules (how replicas synchronize) by tracing them.
 
 That concerns a plugin's rule, an outer optimizer from optax, and the moments that
 `local` averages. `dsl/legality/exchanges/own_rules.py`, `outer.py` and `moments.py`

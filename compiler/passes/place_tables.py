@@ -1,4 +1,4 @@
-"""Deals out the rows of a model's tables, and sizes the messages that carry them."""
+"""Shards embedding tables by row."""
 
 import math
 from collections.abc import Iterator

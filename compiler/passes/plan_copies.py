@@ -1,4 +1,4 @@
-"""Compiler pass that adds the messages with which a population replaces members."""
+"""Plans the collectives that copy model states in population-based training."""
 
 import functools
 from dataclasses import replace

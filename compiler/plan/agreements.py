@@ -1,4 +1,4 @@
-"""Flattens the schedules of a replica axis into a sequence of agreements.
+"""Splits a run into step ranges in which the exchange settings are constant.
 
 A `replicas` block has three clauses: centralization, consistency and compression. Each
 can change during a run on an independent schedule, and some codecs add warm-up stages.

@@ -1,4 +1,4 @@
-"""Chooses the period of `local(every = H_1, adaptive = ...(longer = [H_2, ..., H_k]))`.
+"""Chooses the period of adaptive local SGD among H_1 (`every`) to H_k (`longer`).
 
 Each period divides the next, so the rule only skips rounds of H_1, and needs no program
 that a fixed period lacks. The period changes at *marks*, every H_k steps from the start

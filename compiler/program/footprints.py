@@ -1,4 +1,4 @@
-"""Says what memory a run needs outside its steps, by where its state lives.
+"""Estimates the device memory that initialization and evaluation need.
 
 Each class of `Executables` starts and evaluates a model in its own way, and has a
 `Footprint` that accounts for it without a device. `placements.py` chooses the two

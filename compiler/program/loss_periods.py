@@ -1,4 +1,4 @@
-"""Follows the training loss for `by_loss`, and keeps its decisions in the state.
+"""Adapts the period of local SGD to the training loss (`by_loss`).
 
 Each device adds up its own losses, which takes no communication and no waiting. At the
 end of a window the sums are gathered, so that every process decides from the same bits.

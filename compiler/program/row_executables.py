@@ -1,4 +1,4 @@
-"""Keeps tables that go by rows without copying them, on the devices or on the host.
+"""Runs steps that update row-sparse embedding tables in place, on device or host.
 
 The ordinary step reads and writes the rows of tables that are on the devices. For those
 in host memory, it sees only its own rows, which executables for the CPU take and put.

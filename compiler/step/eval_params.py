@@ -1,4 +1,4 @@
-"""Finds the model of an optimizer that takes its gradients at other weights.
+"""Extracts the weights to evaluate from an optimizer such as a schedule-free one.
 
 A schedule-free optimizer keeps a sequence z, and its model is an average x of that
 sequence. The parameters hold the point between them at which it takes gradients,

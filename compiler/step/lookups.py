@@ -1,4 +1,4 @@
-"""Finds the rows that a loss looks up, without running the model or having a table.
+"""Finds the embedding rows that a batch looks up, without running the model.
 
 The loss is traced with a stand-in for each embedding table, which records the ids that
 it is asked for. Those may not depend on parameters, so the rest of the model is dead

@@ -1,6 +1,6 @@
-"""The state of an optimizer that holds some of its own numbers, such as its rate.
+"""Defines an optimizer state that holds hyperparameters, such as the learning rate.
 
-The numbers are stored as their bits. Whatever averages optimizer state leaves integers
+These *numbers* are stored as bits. Whatever averages optimizer state leaves integers
 alone, so no exchange sends or rounds them.
 """
 

@@ -1,4 +1,4 @@
-"""The state of a standalone exchange, which notices when it leaves with a wrong spec.
+"""Defines the optax state of an exchange, and detects a wrong `out_specs` for it.
 
 With `check_vma=False`, `out_specs=P()` declares an array replicated although each
 device keeps its own residual in it. Training is right, since the buffers stay where

@@ -1,4 +1,4 @@
-"""Decides which `auto` the planner can fill, and reports each as an error.
+"""Reports each `auto` setting as an error, and notes whether the planner can fill it.
 
 A scheme with an `auto` never loads. The checker notes each one as a `Hole`, and
 `dsl.holes` puts values in their place before it checks the file again.

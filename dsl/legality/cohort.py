@@ -1,4 +1,4 @@
-"""Legality rules for the settings that choose a table's rows, inputs and levels.
+"""Legality rules for selecting a dataset's rows, input columns and categories.
 
 Together these settings define the *cohort*, the part of a table that is analyzed. For
 example, `where` filters the rows, and `levels` orders the distinct values of a

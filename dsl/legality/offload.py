@@ -1,4 +1,4 @@
-"""What cannot be combined with `train.offload`, which takes the layers in turn."""
+"""Legality rules for offloading training state to host memory (`train.offload`)."""
 
 from collections.abc import Iterator
 from typing import Any

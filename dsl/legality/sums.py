@@ -1,6 +1,6 @@
-"""Legality rules for models that learn by sums.
+"""Legality rules for statistical models, which are fitted from sums over all rows.
 
-Most settings concern gradient descent. A model that learns by sums accepts the few that
+Most settings concern gradient descent. A statistical model accepts only the few that
 are listed here, so a setting that the language gains later is refused too.
 """
 

@@ -1,4 +1,4 @@
-"""The terms that choose the rows of a table, and order the values of its columns.
+"""Declares the row filters and category orders of tabular data.
 
     where = [within(column = age, minimum = 18), among(column = ward, values = [a, b])]
     levels = [order(column = arm, values = [placebo, drug])]

@@ -1,4 +1,4 @@
-"""The `site` block: how one site's own table gives the columns of a study.
+"""Declares the `site` block, which maps a site's own columns to the shared schema.
 
     site { files = "export.csv"; columns = [column(name = age, own = Alter)] }
 

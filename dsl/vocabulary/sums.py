@@ -1,4 +1,4 @@
-"""The models that learn by sums: further choices for the `model` block.
+"""Declares the statistical models, such as regressions, for the `model` block.
 
     model logistic { l2 = 1.0 }
 

@@ -1,4 +1,4 @@
-"""Chooses a run's `Method`, which says how its steps learn and what they read.
+"""Chooses a run's training method: gradient descent, DP-SGD or a statistical fit.
 
 There are three methods: gradient descent, gradient descent with differential privacy,
 and learning by sums, in which a step is a pass over all rows. The last two are imported

@@ -1,4 +1,4 @@
-"""Turns the places that a user names, which may be in buckets, into local paths.
+"""Resolves the paths and bucket URLs of runs and data to local paths.
 
 The *storage* of a run is where its directory is kept: on a disk, or in a bucket of S3
 or Google Cloud Storage. The rest of Diamond reads and writes ordinary files, so a URL

@@ -1,6 +1,6 @@
-"""Tokenizes a scheme's text into stores, in a folder or a bucket (`diamondc tokenize`).
+"""Tokenizes a corpus ahead of training, to a folder or bucket (`diamondc tokenize`).
 
-Each source gets a store, which `corpus/store_index.py` describes. A shard is fetched,
+Each source gets a *store* of tokens (`corpus/store_index.py`). A shard is fetched,
 tokenized by a job of `corpus/store.py` in this host's cache, written to the store, and
 deleted from the cache. The state of the work lies beside the store:
 

@@ -1,4 +1,4 @@
-"""Words the commands of a site that has uv, but no Python environment with Diamond.
+"""Formats the `uv` commands by which a site joins a run without installing Diamond.
 
 `uv tool run --from REQUIREMENT diamondc ...` installs Diamond into uv's cache, and runs
 it from there. The requirement always has a URL, since Diamond is on no index.

@@ -1,4 +1,4 @@
-"""Has what only some runs need, such as tables, privacy or a pretrained model.
+"""Holds the optional features, such as tabular data, privacy and pretrained models.
 
 The core never imports these packages, and `assembly/` imports one only for a run that
 uses it.

@@ -1,6 +1,6 @@
-"""Lists all kinds of message that each end takes, and gives a message its class.
+"""Decodes the messages between sites and their coordinator into typed objects.
 
-They are those of the steps (`messages/protocol.py`), those that move checkpoints
+These are the messages of steps (`messages/protocol.py`), those that move checkpoints
 (`copies/protocol.py`), and those that generate text (`generation/protocol.py`).
 """
 

@@ -1,4 +1,4 @@
-"""Finds the settings by which a chat model's publisher wants its tokens drawn."""
+"""Reads the sampling settings, such as temperature, that a chat model comes with."""
 
 from collections.abc import Mapping
 

@@ -1,4 +1,4 @@
-"""Converts what a run with adapters has trained for `peft`, to load on the download.
+"""Exports trained LoRA adapters in the format of Hugging Face's `peft`.
 
 `peft` wraps each adapted layer, and adds the adapter's output to the layer's. Any other
 layer that the run has changed is saved whole, as one of its `modules_to_save`. The

@@ -1,4 +1,4 @@
-"""Turns the weights of a run into those of a plain model, without reading them yet.
+"""Lazily dequantizes a run's weights, and merges its LoRA adapters into them.
 
 A run may hold its frozen parameters in few bits, and its adapters have learned to fit
 these rounded values. So the adapters are added to the decoded kernels, and not to those

@@ -1,4 +1,4 @@
-"""Gives a run back the pretrained weights as they were before it rounded them.
+"""Swaps a run's quantized base weights for the originals, before adapters are merged.
 
 A merge into the rounded weights is the model whose loss the run has reported. But its
 values lie just beside the levels of the run's format, so rounding to that format again

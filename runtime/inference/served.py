@@ -1,4 +1,4 @@
-"""Lets `sample` ask the `diamondc serve` that holds a run on the same machine.
+"""Connects `diamondc sample` to a running `diamondc serve` on the same machine.
 
 The two exchange lines of JSON over a Unix socket. `sample` sends `null` for the run's
 `Offer`, and then a `Request` for each token. Each is answered by any number of

@@ -1,4 +1,4 @@
-"""Takes a delayed exchange out of a stage's update, so that the state is held once.
+"""Splits a delayed exchange off a stage's update, to avoid copying the state.
 
 Under `local(delay = d)`, sending changes no parameter. It only changes the states of
 the exchange's *rule*, which applies the means, and of its *mixer*, which computes them.

@@ -1,4 +1,4 @@
-"""Lets a backward pass read the products of its forward pass, where memory allows.
+"""Saves a stage's matmul results for its backward pass, where memory allows.
 
 Both passes are traced as one function, which is then cut at the results of its matrix
 products. Those stay on the device, since fetching them from the host would take longer

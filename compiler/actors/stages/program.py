@@ -1,4 +1,4 @@
-"""The compiled functions of one stage, which its host calls in this order in a step:
+"""Holds a pipeline stage's compiled functions, which each step calls in this order:
 
     split_batch     places the batch, and cuts it into microbatches
     forward         for each microbatch, when the previous stage's message is there

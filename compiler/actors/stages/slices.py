@@ -1,4 +1,4 @@
-"""Cuts a function of a model whose blocks differ, by slicing one trace of all of it.
+"""Splits a model whose blocks differ into per-block functions, from one trace.
 
 `offload/sections.py` lets one block stand for all. That fails if blocks have different
 tensors, or read more than the output of the block before. The whole function is then

@@ -1,4 +1,4 @@
-"""Hands XLA's CPU compiler a finished loop that overwrites several arrays.
+"""Emits a multi-output XLA fusion that updates several arrays in place, on CPUs.
 
 By itself, XLA gives each loop a single result. Its pass for loops with several results
 copies every array that such a loop overwrites. A fusion that is already in the program

@@ -1,4 +1,4 @@
-"""Keeps the collectives of a loop apart from those around it, on CPUs.
+"""Keeps collectives inside and outside a loop from running concurrently on CPUs.
 
 XLA's CPU runtime starts a collective as soon as the one before it has *begun*. If that
 one is inside a loop, the two may then run side by side. They look alike to the runtime,

@@ -1,4 +1,4 @@
-"""Holds a frozen kernel in few bits, and widens it only for the moment of a product.
+"""Stores frozen weights quantized, and dequantizes them only for each matmul.
 
 Quantizing replaces each value by a *code*, which selects one of a few *levels*. The
 level is multiplied by a *scale* that consecutive inputs of one output share.

@@ -1,4 +1,4 @@
-"""Bits by token: spends the bits of a gradient between stages on the tokens that count.
+"""Bits by token: quantizes gradients between stages with a bit width for each token.
 
 This is what `rotated(gradient_bits = b)` does to a message of gradients, which has T
 tokens g_t of D channels. Their norms differ by orders of magnitude: a token that the

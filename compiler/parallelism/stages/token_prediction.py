@@ -1,4 +1,4 @@
-"""Predicted tokens: sends only what sets a token's activations apart from similar ones.
+"""Predicted tokens: sends each token's activations as a residual from similar tokens.
 
 This is what `rotated(bits = b, predict = true)` does to a message of activations, which
 has T tokens of D channels. A token resembles its neighbors, and other uses of the same

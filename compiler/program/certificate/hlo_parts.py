@@ -1,4 +1,4 @@
-"""Takes apart the collectives that XLA builds from others.
+"""Recovers the original collectives from those that XLA has combined or rewritten.
 
 Every backend joins collectives over the same devices, whichever exchange they belong
 to: into a tuple, or on GPUs into a concatenation. The instructions that pick the parts

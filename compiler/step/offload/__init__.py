@@ -1,1 +1,1 @@
-"""Blocks in turn: a step whose state stays in host memory, as `train.offload` asks."""
+"""Offloads training state to host memory, and runs a step layer by layer."""

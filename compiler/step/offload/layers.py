@@ -1,4 +1,4 @@
-"""The layers that take turns on a device, and the bytes that each brings along."""
+"""Orders the layers of an offloaded update, and counts the memory that they need."""
 
 import itertools
 from collections import Counter

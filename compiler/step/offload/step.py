@@ -1,4 +1,4 @@
-"""A training step and its initial state, cut into turns.
+"""Splits an offloaded step and its initialization into *turns*, run one at a time.
 
     offload      turns of a step
     optimizer    the whole gradient; the update of each layer; the rest

@@ -1,4 +1,4 @@
-"""Legality rules for `population`, whose members differ in the numbers of `vary`."""
+"""Legality rules for population-based training and the hyperparameters it varies."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Which numbers of an optimizer can change without another compilation.
+"""Tells which hyperparameters of an optimizer can change without recompiling.
 
 Such a number is kept in the optimizer's state, and the step reads it from there. optax
 uses some of its arguments in Python or only to initialize the state, so these stay

@@ -1,4 +1,4 @@
-"""Describes a pipeline whose stages run as programs of their own, each on its host.
+"""Describes a pipeline whose stages run as separate programs, one per host (MPMD).
 
 On the mesh engine, all stages of a pipeline run one program in lockstep. Under
 `diamondc launch --engine actors`, a stage can instead be a process that holds only its

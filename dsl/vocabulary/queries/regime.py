@@ -1,4 +1,4 @@
-"""Looks up a model's *regime*, which is its way of learning.
+"""Looks up a model's *regime*: gradient descent, or fitting from summed statistics.
 
 Neural networks learn by gradient descent on batches. Statistical models, such as
 regressions, learn from sums over all rows, in fp64 on the CPU. A built-in model's row

@@ -1,4 +1,4 @@
-"""Tells what the axes of a scheme's mesh stand for: strategies, sites and parties.
+"""Tells which mesh axes carry parallelism strategies, and which divide the data.
 
 A *site* is one index along the outermost replica axis, and may have rows of its own. A
 *party* is one index along the axis of `features`, and may have columns of its own.

@@ -1,4 +1,4 @@
-"""Tells how a pipeline divides a model among its stages, and what codes each cut."""
+"""Tells which blocks each pipeline stage holds, and the codec at each boundary."""
 
 from dataclasses import replace
 from typing import Any, TypeVar

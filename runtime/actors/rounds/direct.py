@@ -1,4 +1,4 @@
-"""Sends stages' messages straight to other hosts, with the relay as a second way.
+"""Sends pipeline messages peer to peer, and falls back on the coordinator's relay.
 
 A `DirectLink` lies between a member and its connection to the coordinator. To the code
 above it, all of them still seem to be relayed. Each engine supplies the `Peers` that

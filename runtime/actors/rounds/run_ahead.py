@@ -1,6 +1,6 @@
-"""Takes the first steps of the next round while a delayed mean is on its way.
+"""Runs the next round's first steps speculatively, during a delayed all-reduce.
 
-The coordinator deals a round only once the previous one is over. A member therefore
+The coordinator starts a round only once the previous one is over. A member therefore
 predicts its next instruction, and keeps the state at the end of the round in case the
 prediction is wrong. Messages and results are the same as without running ahead.
 

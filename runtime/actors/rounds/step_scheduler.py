@@ -1,4 +1,4 @@
-"""Leads each pipeline through a round step by step, at its own pace.
+"""Schedules each pipeline replica step by step, independently within a round.
 
 A step of a large model can take minutes, and a round hours. Stages therefore get an
 instruction for each step, so that every loss shows at once, a run can save or stop in

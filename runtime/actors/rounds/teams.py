@@ -1,4 +1,4 @@
-"""Presents the hosts of each replica to the `RoundCoordinator` as one member.
+"""Groups the hosts of a pipelined replica, so the coordinator treats them as one.
 
 A *team* trains one replica, with a host for each stage of its pipeline. A whole replica
 is a team of one host. A team is ready once all its hosts are, and lost as soon as one

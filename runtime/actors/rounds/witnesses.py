@@ -1,4 +1,4 @@
-"""Combines the states that several members report, so that no member can forge one.
+"""Takes the median of several replicas' states, for Byzantine-robust recovery.
 
 A member that is new or has fallen behind adopts the training state of the others.
 Normally one member sends that state, and is trusted. Under a robust mean that tolerates

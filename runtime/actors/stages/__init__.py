@@ -1,4 +1,4 @@
-"""Trains a pipeline whose stages are members: processes with programs of their own.
+"""Trains a pipeline whose stages are separate processes, or *members* (MPMD).
 
 No member holds the whole model, and none waits for a common tick. Each computes a pass
 as soon as the message for it has come, while other threads send and receive. As many

@@ -1,4 +1,4 @@
-"""Records whose upload loses packets, for `diamondc status`, and says what helps.
+"""Records the packet loss of uploads for `diamondc status`, and suggests remedies.
 
 `serve` and `join` keep the file only while they run, and while packets are being lost.
 """

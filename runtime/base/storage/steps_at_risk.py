@@ -1,4 +1,4 @@
-"""Reads which saved steps a served run would give up if a site lost its disk.
+"""Finds the checkpointed steps that a run would lose if a site lost its disk.
 
 `invite`, `revoke`, `serve` and `status` all show this, and an invitation accepts no
 more than was shown. `federation/state/saved_work.py` has the rule.

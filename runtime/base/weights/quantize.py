@@ -1,4 +1,4 @@
-"""Packs stored weights while they are loaded, a few rows on each core at a time.
+"""Quantizes weights while they are loaded, in chunks of rows on all CPU cores.
 
 The host does this, and no accelerator. Every site of a run, and whoever later exports
 it from another copy of the pretrained model, must get the same codes to the last bit.

@@ -1,4 +1,4 @@
-"""`diamondc compare`: its options, and the choice between its two jobs.
+"""`diamondc compare`: compares schemes by their communication, or by training them.
 
 `compare_costs` ranks schemes by their plans. With `--steps` or `--to`,
 `compare_training` trains them.

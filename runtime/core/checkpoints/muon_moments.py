@@ -1,4 +1,4 @@
-"""Migrates a state of `muon` in which parameters were assigned by their rank.
+"""Migrates Muon state from old checkpoints, which chose Muon or Adam by tensor rank.
 
 The optimizer `muon` updates hidden matrices with Muon, and all other parameters with
 Adam. In a checkpoint of format 1, every tensor of rank 2 has Muon's momentum, and every

@@ -1,4 +1,4 @@
-"""Tells what a crash has left of a step from a saved step that has lost its manifest.
+"""Distinguishes a half-written checkpoint from a complete one without its manifest.
 
 Both are folders with arrays and without a manifest. The first can be deleted. The
 second, as in a copy of a run that is incomplete, may have weeks of work. So whoever

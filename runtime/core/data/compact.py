@@ -1,4 +1,4 @@
-"""Packs a batch for the stages that cannot read the data, as under `serve`.
+"""Encodes a batch compactly, to send it to pipeline stages that lack the data.
 
 Every stage needs the batch: the last one for the targets, and the others to mask
 attention between documents, or for the embedding behind a bottleneck. At a bottleneck,

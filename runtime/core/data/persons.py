@@ -1,4 +1,4 @@
-"""Defines a dataset whose training examples are persons, each with several rows.
+"""Groups a dataset's rows by person, for user-level differential privacy.
 
 Differential privacy protects whatever a run counts, deals to sites, samples and clips
 as one example. If a table's `group` column says whose row each is, that should be the

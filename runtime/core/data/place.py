@@ -1,4 +1,4 @@
-"""Defines a run's *place* in its data, from which it goes on under other settings.
+"""Defines a run's position, or *place*, in its data, to resume with other settings.
 
 A batch is a function of its index. While no setting changes, the index also tells how
 many rows have been read. After a change of `batch` it does not, so each checkpoint

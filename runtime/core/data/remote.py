@@ -1,4 +1,4 @@
-"""Describes files that have stayed in a bucket, and are read by ranges.
+"""Describes data files that are read from a bucket by range requests.
 
 An empty file stands in for each in the root, so that patterns find it as usual.
 `buckets/ranges.py` provides the values of these types.

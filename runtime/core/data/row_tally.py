@@ -1,4 +1,4 @@
-"""Counts distinct rows, so that each statistic that a site sends covers enough.
+"""Counts distinct rows, to enforce a minimum sample size for a site's statistics.
 
 A site is one holder of data, and its policy may demand that every statistic cover a
 minimum number of rows. Copies of one row would reveal as much as the row itself, so

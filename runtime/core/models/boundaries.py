@@ -1,4 +1,4 @@
-"""The parameters of a transformer's bottlenecks.
+"""Defines the learned bottlenecks that compress activations between pipeline stages.
 
 `compiler/parallelism/bottleneck.py` has the equations. Each boundary has arrays of its
 own, so a stage on its own host can hold just the encoder that it sends through, and the

@@ -1,6 +1,6 @@
-"""Packs the frozen kernels of a model into few bits, as `lora(base = ...)` asks.
+"""Quantizes the frozen base weights of a LoRA model, as `lora(base = ...)` asks.
 
-The kernels of linear layers and experts are packed. Embeddings, the output head and the
+Linear layers and experts are *packed* in few bits. Embeddings, the output head and the
 routers of a mixture are not: they are a small part of a large model, and rounding them
 does the most harm. `layers/packing.py` of the compiler has the formats.
 """

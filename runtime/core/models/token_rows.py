@@ -1,4 +1,4 @@
-"""Trains the vectors of a few tokens, beside a frozen embedding and head.
+"""Trains the embeddings of selected tokens while the embedding and head stay frozen.
 
 Under `lora(tokens = ...)`, each of those two *tables* gets a parameter `token_rows` of
 shape `[tokens, width]`, whose values take the place of the table's. A head that is tied

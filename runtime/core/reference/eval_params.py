@@ -1,4 +1,4 @@
-"""Reads the model of an optimizer that takes its gradients at other weights.
+"""NumPy reference for the weights to evaluate under a schedule-free optimizer.
 
 A schedule-free optimizer holds the parameters at y = b1 x + (1 - b1) z, where z is in
 its state and x is its model. Any other optimizer may keep x in a field `eval_params`.

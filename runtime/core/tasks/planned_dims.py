@@ -1,4 +1,4 @@
-"""Lets `tensor` follow the plan that a converted PyTorch model has brought along.
+"""Applies the tensor-parallel sharding plan of a converted PyTorch model.
 
 The plan marks one dim of some parameters (`external_models/graphs/tensor_plan.py`). A
 parameter cannot carry that mark as the dim's name from the start, since Muon and LoRA

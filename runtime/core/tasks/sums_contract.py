@@ -1,4 +1,4 @@
-"""The contract of a model that learns by sums: map rows to statistics, add, update.
+"""Defines the map-reduce interface of models that are fitted from summed statistics.
 
 A site is one holder of data, and a step of a run is one pass over the rows of all
 sites. Every site cuts its training rows into chunks and adds up their `statistics`, one

@@ -1,4 +1,4 @@
-"""Sends a bucket only the new part of a log, in the pieces of `storage/log_pieces.py`.
+"""Uploads a growing log to a bucket incrementally (see `storage/log_pieces.py`).
 
 An object in a bucket cannot grow, so a log is stored as a chain of pieces. Each piece
 is named after the length and the checksum of all bytes before it. Replacing one piece

@@ -1,4 +1,4 @@
-"""Reads ranges of the objects that `data_cache.py` has left in their bucket.
+"""Reads byte ranges of the data files in a bucket that are not downloaded whole.
 
 Each request names the version that was listed at the start, so a run never mixes the
 tokens of two versions of an object.

@@ -1,4 +1,4 @@
-"""Refuses a statistical model whose sums would single out a few rows of a site.
+"""Rejects a statistical model whose summed statistics would expose a few rows.
 
 To fit a regression, each *site*, or holder of data, sends sums of products of its
 columns. If two columns hold only 0 and 1, the sum of their product counts the rows that

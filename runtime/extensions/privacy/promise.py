@@ -1,6 +1,6 @@
-"""Says what a differentially private run promises, in the same words for every command.
+"""Describes a run's differential privacy guarantee, in one wording for all commands.
 
-The *promise* consists of epsilon and delta, the unit that they protect, such as one
+This *promise* consists of epsilon and delta, the unit that they protect, such as one
 row, and a list of *exceptions*: facts about the data that a run may reveal without
 noise. Whatever a private run stores or sends must be covered by the noise, or be named
 in that list. `tests/runtime/extensions/privacy/test_neighbours.py` checks this for

@@ -1,4 +1,4 @@
-"""Gives a private run spare steps, and saves often enough that they survive a crash.
+"""Reserves privacy budget for the steps that a DP-SGD run repeats after a crash.
 
 The noise of a differentially private run is calibrated for a fixed number of steps, and
 a step that is repeated after a crash counts again. So the run gets some *spare steps*

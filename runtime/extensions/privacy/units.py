@@ -1,4 +1,4 @@
-"""Checks that a private run samples the units which its promise names.
+"""Checks that DP-SGD samples by the declared privacy unit: an example or a person.
 
 The *unit* is what differential privacy protects as a whole: a single example, or a
 person with all of their rows. The scheme states it, but the data may come from Python,

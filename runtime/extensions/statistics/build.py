@@ -1,4 +1,4 @@
-"""Builds the model that a scheme fits by sums, for the columns of its data.
+"""Builds a scheme's statistical model, such as a regression, for its data's columns.
 
 A scheme is the user's declaration of a run. Its `model` names either a built-in model
 from `MODELS` or an algorithm that the user has defined with `sums`. `make_sums` is the

@@ -1,4 +1,4 @@
-"""Names the features and classes of a dataset, for a model that learns by sums.
+"""Names the features and classes of a dataset, to label a statistical model's output.
 
 The names are kept in a `Columns`, together with the number of rows and any scaling of
 the features. A run stores that object in its `inputs.json`, so that results can be

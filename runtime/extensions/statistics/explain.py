@@ -1,4 +1,4 @@
-"""Describes a run that learns by sums: its step, and what each site sends.
+"""Describes how a statistical model is fitted, and which sums each site sends.
 
 `diamondc explain` prints this text. A site, which is one holder of data, also sees the
 list of sums when it joins a run.

@@ -1,4 +1,4 @@
-"""Lets the ordinary training loop and engines run a model that learns by sums.
+"""Adapts the training loop to statistical models, which are fitted from sums.
 
 A `Method` tells the training loop how the steps of a run learn. `BySums` makes each
 step one pass over all rows, by wrapping the engine that would otherwise run gradient

@@ -1,4 +1,4 @@
-"""Runs learning by sums on the engines of gradient descent.
+"""Adds up a statistical model's sums over sites, by reusing the gradient all-reduce.
 
 A *pass* sums a model's statistics over the rows of all sites, the holders of the data.
 To add up the devices' sums, it reuses the compiled step of synchronous data

@@ -1,4 +1,4 @@
-"""Defines a table's *scan*: what a site tells others of its columns.
+"""Defines the column names and statistics that a site shares, called its *scan*.
 
 A site is one holder of data. Before training, the sites exchange scans, so that all of
 them can scale features and number classes alike. A scan has the names and the

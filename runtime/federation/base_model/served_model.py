@@ -1,4 +1,4 @@
-"""Holds what a coordinator has of the model that its run starts from."""
+"""Holds the pretrained model's files and digests that the coordinator offers sites."""
 
 from dataclasses import dataclass, field
 from pathlib import Path

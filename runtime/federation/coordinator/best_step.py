@@ -1,4 +1,4 @@
-"""Follows the checkpoint that `keep` has chosen, and tells the user if it is lost.
+"""Tracks the best checkpoint (`keep`) across sites, and warns if it is lost.
 
 The result of a run is the best of the checkpoints that still exist. If one stage of the
 best is lost, the other sites keep theirs, in case that disk comes back. The next best

@@ -1,8 +1,8 @@
-"""Tells the coordinator's user of the doubts about the sites' tables, and records them.
+"""Shows and records the warnings that sites report about their data.
 
-A *doubt* is a warning about a site's data that can change a figure. The sites tell
-theirs in their summaries, without any value (`data/sites/doubts.py`). The run's record
-keeps them, so that the report has them too.
+Sites report warnings about their data. Each such *doubt* can change a result, and comes
+in a site's summary, without any value (`data/sites/doubts.py`). The run's record keeps
+them, so that the report has them too.
 """
 
 from collections.abc import Callable, Mapping, Sequence

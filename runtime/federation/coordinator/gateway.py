@@ -1,4 +1,4 @@
-"""Receives sites at the coordinator, up to the point where they are ready to train.
+"""Validates and dispatches all messages from sites, and handles their handshake.
 
 Every message of a site passes through here. It is checked against the messages that the
 site *owes*, those that the protocol calls for next, and is then decoded. This module

@@ -1,4 +1,4 @@
-"""Adds the run's latest metrics to the instructions, so that each site can show them.
+"""Piggybacks the run's latest metrics on the coordinator's messages to the sites.
 
 A site gets the held-out metrics of all sites together, which its backup of the record
 and the final result have anyway. Only stages get the training loss, since they share

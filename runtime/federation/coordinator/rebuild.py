@@ -1,4 +1,4 @@
-"""Rebuilds the record of a lost coordinator from what its sites have.
+"""Rebuilds a lost coordinator's persistent state, its *record*, from the sites.
 
 `serve --rebuild` first opens its port only to collect each site's inventory: the list
 of its checkpoints, and its copy of the record (`state/record_backup.py`). A site may be

@@ -1,4 +1,4 @@
-"""Has all that a coordinator does differently for replicas and for stages.
+"""Selects the coordinator's logic for data-parallel or for pipeline-parallel sites.
 
 The sites of a run are either replicas of the whole model, or the stages of a pipeline.
 `choose_serving` tells which, once. `serve.py` then takes its questions, its spec, its

@@ -1,4 +1,4 @@
-"""Connects the sites of a served run to the coordinator of rounds, as its members.
+"""Adapts remote sites to the coordinator loop that also drives local processes.
 
 The coordinator leads the rounds as it does for local processes. It may ask them for
 more than a site has agreed to send, such as an extra evaluation. This `Transport`

@@ -1,4 +1,4 @@
-"""Keeps the checkpoint that a site receives, and makes the stage's state of it.
+"""Stores the checkpoint that a site downloads, and restores its stage from it.
 
 Its file outlasts a stop or a kill, so that only the rest has to
 come again. It needs no `fsync`, since every array is checked against its digest before

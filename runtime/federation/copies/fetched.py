@@ -1,7 +1,7 @@
-"""Reads a coordinator's copy of a pipeline from a directory that has no record.
+"""Reads a pipeline's checkpoints from a partial copy of the coordinator's directory.
 
 People fetch the run directory without its folder `sites/`, which has the private keys
-but also the record. `--rebuild` can go on from what is left.
+but also the coordinator's saved state. `--rebuild` can go on from what is left.
 """
 
 import contextlib

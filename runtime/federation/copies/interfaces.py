@@ -1,4 +1,4 @@
-"""Says what the transfers of checkpoints need of a coordinator and of a site.
+"""Declares the interfaces that checkpoint transfers need of a coordinator and a site.
 
 Both ends build on this package, so it cannot import their classes.
 """

@@ -1,4 +1,4 @@
-"""Keeps what has arrived of the next copy, so that it outlasts a stop or a kill.
+"""Keeps partly uploaded checkpoints on disk, so that uploads resume after a restart.
 
 On a thin link, a copy can take longer than any machine stays up. The files need no
 `fsync`, since every array is checked against its digest before it is used.

@@ -1,4 +1,4 @@
-"""The messages that move a stage's saved arrays, beside those of the steps.
+"""Defines the messages that move checkpoints between stages and the coordinator.
 
 The arrays travel as one sequence of bytes, as `packing.py` describes. The
 coordinator gives each transfer a random number, its `token`, so that messages which are

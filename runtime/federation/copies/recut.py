@@ -1,6 +1,6 @@
-"""Lets a pipeline go on with other blocks in its stages, or another number of sites.
+"""Repartitions a pipeline's blocks, or changes its number of sites, on a restart.
 
-The sites' checkpoints do not fit their new stages, so all start from the copy.
+The sites' checkpoints do not fit their new stages, so all load the coordinator's copy.
 """
 
 from diamond.dsl.diagnostics.wording import format_count

@@ -1,4 +1,4 @@
-"""Chooses how much of a transfer may be under way, so that the steps hardly wait.
+"""Controls congestion for checkpoint transfers, so that they hardly delay training.
 
 A step's message cannot overtake what the network has queued already. So the bytes
 without an ack, the *window*, grow only while acks come back nearly as fast as

@@ -1,4 +1,4 @@
-"""Takes the messages of transfers out of a stage's connection, and checks them.
+"""Demultiplexes and validates checkpoint transfers on a stage's connection.
 
 Requests and acks go to the `CheckpointSender` as they arrive. A packed checkpoint
 for this site is read by the training thread, which is idle then: a site accepts one

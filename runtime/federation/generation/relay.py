@@ -1,4 +1,4 @@
-"""Leads the tokens of a text through the stages, at the coordinator.
+"""Drives text generation from the coordinator, relaying between pipeline stages.
 
 One *team*, which is the sites of one replica, answers. If it trains, it is sent a Pause
 just before its next instruction, so all its stages stop with the weights of one step.

@@ -1,4 +1,4 @@
-"""Names a checkpoint by its step and its history.
+"""Identifies a checkpoint by its step and a random id that changes at each restart.
 
 After a rollback, a site that was away may hold a step that the others have since
 trained again. So whenever training starts or resumes, the coordinator draws a random

@@ -1,4 +1,4 @@
-"""Keeps a site's streams to its neighbors, with a `SiteServer` and `Connection`s.
+"""Manages a site's direct, authenticated streams to neighboring pipeline stages.
 
 The coordinator tells a site of each neighbor with a `PeerInfo`. A site that has offered
 an address runs a server, which admits exactly the certificates of its neighbors. A

@@ -1,4 +1,4 @@
-"""Has what both ends need if each site trains a whole replica (data parallelism).
+"""Holds the code that the coordinator and the sites share under data parallelism.
 
 Start reading at `spec.py`, from which `expectations.py` predicts a site's messages. In
 each round, the sites exchange their updates through the coordinator (`relay.py`). An

@@ -1,4 +1,4 @@
-"""Cuts a batch of collectives into pieces, which a coordinator can answer one by one.
+"""Splits collectives into pieces, so that a site's upload and download overlap.
 
 A *collective* is an operation on one array, its *operand*, from each site, such as an
 all-reduce. A *batch* is here a set of collectives whose operands the sites send to the

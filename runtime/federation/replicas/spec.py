@@ -1,4 +1,4 @@
-"""Plans a run whose sites are whole replicas, and says what each of its rounds has.
+"""Plans the rounds, evaluations and traffic of a run whose sites are whole replicas.
 
 `plan_replicas` gives a `ReplicaSpec`, which says at which steps a round ends or the
 sites evaluate, which arrays then travel, and how many bytes a site sends in all.

@@ -1,4 +1,4 @@
-"""Asks a site's user to agree to a spec, and records each consent in the audit log.
+"""Asks a site's user to consent to what a run will send, and logs each consent.
 
 The user is asked before an imported model is fetched, before the site describes its
 data, and whenever masked sums need a further confirmation. `disclosure/statement.py`

@@ -1,4 +1,4 @@
-"""Keeps what a site needs from one connection to the next, whatever it trains.
+"""Holds a site's identity, files and logs across reconnections to the coordinator.
 
 `join.py` makes the connections, and trains either a replica or a stage over them. Both
 kinds of training ask for consent and record their results through a `SiteState`.

@@ -1,4 +1,4 @@
-"""Refuses a scheme that cannot be served, and tells what its sites are."""
+"""Checks that `diamondc serve` can run a scheme, with sites as replicas or stages."""
 
 from collections.abc import Iterator
 

@@ -1,6 +1,6 @@
-"""Chooses the *inputs* that go with the final model from a site to the coordinator.
+"""Encodes the preprocessing settings that a site sends along with the final model.
 
-They are the JSON that `predict` needs to prepare examples, such as the columns' scaling
+These *inputs* are JSON by which `predict` prepares examples, such as columns' scaling
 or a tokenizer. A tokenizer can be large, so a site leaves it out if the coordinator has
 the same.
 """

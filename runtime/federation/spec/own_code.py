@@ -1,4 +1,4 @@
-"""Notices sites whose plugins do not compute what the coordinator's do.
+"""Detects sites whose plugin code computes something other than the coordinator's.
 
 A plugin may import code of which each site has another copy. The coordinator therefore
 compares what that code computes before it admits a site.

@@ -1,4 +1,4 @@
-"""Says what the sites of a pipeline get back at the end of a fine-tuning.
+"""Lists the fine-tuned adapters that each site of a pipeline receives at the end.
 
 Under `adapt`, each site gets all that any stage has trained, which is the adapters and
 any layers that were trained whole. Any other model may be many times the size of a

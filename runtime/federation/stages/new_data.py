@@ -1,4 +1,4 @@
-"""Counts the epochs of a pipeline anew, from the step at which it got other data.
+"""Restarts a pipeline's epoch count at the step where its dataset was changed.
 
 Under `--change`, the coordinator has the data described again. If that differs, the
 run's description gets the step from which training goes on, and so all machines derive

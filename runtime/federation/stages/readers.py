@@ -1,4 +1,4 @@
-"""Opens the data at the *readers*, the sites of a pipeline that have any.
+"""Opens the training data at those sites of a pipeline that read it, its *readers*.
 
 Normally, site 0 is the only reader, and feeds all replicas. Under a `quorum`, a replica
 has to train without the others, so the first site of each reads a copy of the same

@@ -1,4 +1,4 @@
-"""Lists the arrays of a stage that travel when its checkpoint is copied."""
+"""Lists the arrays that are sent when a stage's checkpoint is transferred."""
 
 from collections.abc import Collection
 

@@ -1,4 +1,4 @@
-"""Stores what outlasts a restart, and decides how a run may go on from it.
+"""Persists the state of the coordinator and the sites, and decides how a run resumes.
 
 Start reading at `record.py`, which has the coordinator's record and a site's file. Each
 site keeps a backup of the record (`record_backup.py`) beside its own checkpoints

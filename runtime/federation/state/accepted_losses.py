@@ -1,4 +1,4 @@
-"""Knows which losses of saved steps the user of `serve` has seen and accepted.
+"""Tracks which checkpointed steps the user of `diamondc serve` has agreed to discard.
 
 `--give-up` names the steps themselves. `--change` names none, and is mostly meant for
 other settings or data. It therefore counts only if it changes nothing else, and only

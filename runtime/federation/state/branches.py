@@ -1,4 +1,4 @@
-"""Starts a served run from a checkpoint of another one, as for a decay of the rate.
+"""Forks a multi-site run from another's checkpoint, as for a learning-rate decay.
 
 The checkpoints of a served run are at its sites, and no state crosses a link for a
 *branch*. The coordinator copies its record of the first run, the *origin*, and each

@@ -1,4 +1,4 @@
-"""Tells from a checkpoint's metadata how the pipeline was spread over its sites.
+"""Reads from a checkpoint's metadata how a pipeline was partitioned over its sites.
 
 The *cut* is here the number of blocks in each stage, with the number of replicas. Under
 another cut, a site has no use for its checkpoints, and gets its new stage from the

@@ -1,4 +1,4 @@
-"""Keeps a copy of the coordinator's record at each site, in case its disk is lost.
+"""Backs up the coordinator's persistent state, its *record*, at every site.
 
 That copy is the site's *record backup*. It has nothing about another site that the run
 does not tell all sites anyway. It travels with the instructions to train, so it is on a

@@ -1,4 +1,4 @@
-"""Lets a served language model go on with another `context`.
+"""Lets a multi-site run resume with another sequence length (`context`).
 
 That setting shapes the batches, so the sites describe their data again. No weight
 depends on it, except for a table of learned positions.

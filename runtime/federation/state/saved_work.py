@@ -1,4 +1,4 @@
-"""Decides whether a served run may give up steps that it has saved.
+"""Keeps a multi-site run from discarding checkpointed steps without user consent.
 
 The rule is that no start gives up a saved step until a person has been shown that step,
 and has accepted the loss. A site deletes its later checkpoints once it has trained on

@@ -1,4 +1,4 @@
-"""Orders the versions of a coordinator's record, without any clock.
+"""Orders versions of the coordinator's saved state, or *record*, by a logical clock.
 
 A record's *revision* rises with each start of training, each checkpoint and each
 evaluation. That number alone would not do. A coordinator that is restored from a backup

@@ -1,4 +1,4 @@
-"""Rules out a layout by arithmetic, so that the model need not be traced for it.
+"""Prunes parallelism layouts by lower bounds on memory and time, without tracing.
 
 The sizes of the parameters are read off a candidate that has been traced. Both bounds
 leave much out and so err on the low side: a strategy that passes them may still lose.

@@ -1,4 +1,4 @@
-"""Draws the candidates' time to the loss against the bandwidth of a link.
+"""Plots each candidate scheme's time to a target loss against link bandwidth.
 
 Import this module lazily, since matplotlib is an optional dependency.
 """

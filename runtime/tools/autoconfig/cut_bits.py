@@ -1,4 +1,4 @@
-"""Fits the bits of each cut and direction to the links of a pipeline's hosts.
+"""Chooses the bit widths at each pipeline boundary to suit the links' bandwidths.
 
 The search starts with the fewest bits that are known to be safe. It then gives more to
 one message after the other, for as long as the steps that this saves outweigh the time

@@ -1,6 +1,6 @@
-"""Groups the holes of a file into decisions, and lists the options of each.
+"""Groups a file's `auto` settings into joint decisions, and lists their options.
 
-The holes of one axis's exchange are decided together, since a codec that pays off at
+The settings of one axis's exchange are decided together, since a codec that pays off at
 every step is a waste once rounds are rare. Options need not be legal: the checker
 rejects those that are not.
 """

@@ -1,4 +1,4 @@
-"""What the planner knows of a pipeline: the settings to try, and a codec's steps."""
+"""Lists the pipeline settings to try, and estimates their codecs' convergence cost."""
 
 import math
 import re

@@ -1,4 +1,4 @@
-"""What an exchange costs in steps, before anything has been trained.
+"""Predicts how many extra steps an exchange needs to converge, without training.
 
 A *penalty* is the steps that a scheme needs to reach a loss, over those of synchronous,
 uncompressed training with the same optimizer. `priors_table` has it for two tiny tasks.

@@ -1,4 +1,4 @@
-"""Interpolates between the trials of `benchmarks/convergence/penalties.py`.
+"""Interpolates the convergence costs in `benchmarks/convergence/penalties.py`.
 
 Everything here is an *excess*: the logarithm of an exchange's steps over those of
 synchronous training. That of an exchange is a sum of three parts:

@@ -1,7 +1,7 @@
-"""Decides what is known of a penalty at the size of a run.
+"""Looks up published costs in convergence.
 
 The trials behind `priors.py` hold for small, short runs. A larger run gets a figure
-only if it is near a published one. Otherwise its penalty is not known: the run keeps
+only if it is near a published one. Otherwise its cost is not known: the run keeps
 its length, and a guess serves only to rank it (`Penalty.caution`).
 
 `published.json` has the final losses of language models that were pretrained with

@@ -1,6 +1,6 @@
-"""Finds the best candidate by settling one decision after the other.
+"""Searches greedily for the best values of the `auto` settings, a group at a time.
 
-That may miss a combination, but it traces the model for the sum of the decisions'
+That may miss a combination, but it traces the model for the sum of the groups'
 options, and not for their product. An option of `auto over AXIS` competes at its best:
 a pipeline is tuned first (`tuning.py`), and replicas on a network get their best
 exchange. If `accumulate` is open, whatever does not fit gets the least that makes it.

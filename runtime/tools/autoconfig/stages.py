@@ -1,4 +1,4 @@
-"""Prices the candidates whose stages have hosts of their own, and lists their cuts.
+"""Estimates the cost of pipelines with a host per stage, and lists their partitions.
 
 Such a pipeline runs as under `launch --engine actors` or `serve`, and its costs come
 from `compiler/actors/stages/`. Tracing the stages takes seconds. So a pipeline that

@@ -1,4 +1,4 @@
-"""Measures the steps that a scheme needs for the loss of synchronous training.
+"""Measures how many steps a scheme needs to match the loss of synchronous training.
 
 The benchmark of the priors and `plan --measure` both use this. It trains with the
 reference engine, which gives the numbers of the compiled program on one device and

@@ -1,4 +1,4 @@
-"""Measures penalties on a small copy of a scheme's own model and data.
+"""Measures costs in convergence by training a scaled-down copy of a scheme.
 
 The copy keeps the data (but no large corpus), the optimizer and every exchange that
 loses something. It has a narrow model, a small batch, a constant learning rate and few

@@ -1,4 +1,4 @@
-"""Proposes the settings to try next, from what a candidate turned out to cost.
+"""Proposes neighboring settings for the planner's local search.
 
 A pipeline has too many combinations of microbatches, codecs and cuts to price them all,
 and each value of `accumulate` takes a trace. So `search.py` moves from one candidate to

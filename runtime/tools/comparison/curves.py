@@ -1,4 +1,4 @@
-"""Trains a session towards a held-out target, and counts the steps that it takes.
+"""Trains a scheme until a held-out metric reaches its target, and counts the steps.
 
 A *curve* is a list of `(step, held-out value)`. Its values are those that `diamondc
 run` logs with the same seed, but nothing is written: there is no run directory, and so

@@ -1,4 +1,4 @@
-"""Digests of what decides a curve, by which the journal finds its trials.
+"""Hashes all that determines a trial's results, so that finished trials are reused.
 
 The names of the scheme and its file, its comments, links, device and prices decide
 nothing, so a comparison for another network trains nothing again. Nor does one after an

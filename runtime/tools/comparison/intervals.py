@@ -1,4 +1,4 @@
-"""Intervals over seeds, and the verdict that they allow.
+"""Computes confidence intervals over seeds, to tell whether two schemes differ.
 
 Steps and times are positive and are compared as ratios, so everything is Student's t on
 their logarithms.

@@ -1,4 +1,4 @@
-"""The standard measures of a scheme: what it takes to reach one held-out quality.
+"""Computes the steps, bytes, time and money that a scheme needs to reach a target.
 
 Steps are trained. Bytes follow from the plan, and times and money from the cost model.
 docs/guides/comparing_schemes.md has the definitions.

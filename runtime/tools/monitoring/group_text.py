@@ -1,4 +1,4 @@
-"""Words what `group.py` has found, for `diamondc status`."""
+"""Formats the state of a pipeline's sites, and which is slowest, for `status`."""
 
 from diamond.dsl.diagnostics.wording import format_seconds, format_si, format_table
 from diamond.runtime.tools.monitoring.group import GroupStatus, SiteStatus

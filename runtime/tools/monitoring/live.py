@@ -1,4 +1,4 @@
-"""Says where a running site or coordinator is, from its `presence.json`.
+"""Reads the live progress of a running site or coordinator from `presence.json`.
 
 The log of metrics has only every tenth step, which is hours behind if steps are slow,
 and a site's log lacks what other sites have measured.

@@ -1,4 +1,4 @@
-"""Collects the reports of the two commands that train many times.
+"""Builds the reports of `diamondc sweep` and `diamondc compare`.
 
 `diamondc sweep` searches for hyperparameters, and `diamondc compare` trains several
 configurations to one quality or for equal steps. Each training is a *trial*. Both

@@ -1,4 +1,4 @@
-"""Lets trials that differ only in the optimizer's numbers share one compiled program.
+"""Lets trials that differ only in optimizer hyperparameters share a compiled program.
 
 A *trial* is one training run of a hyperparameter search. Numbers such as the learning
 rate are kept in the optimizer's state instead of being compiled in, so trials can use

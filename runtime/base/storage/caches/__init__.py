@@ -1,4 +1,4 @@
-"""Keeps what is made once from a user's files, such as tokens or decoded images.
+"""Caches data derived from a user's files, such as tokens or decoded images.
 
 Start reading at `rule.py`, which says where a cache lies, who may read it and when it
 is stale. An *entry* is one thing in a cache, such as the copy of one table, and its

@@ -1,4 +1,4 @@
-"""Finds what has been made from some files, or makes it once.
+"""Looks up the cache entry derived from some source files, or builds it once.
 
 An entry is a folder `KIND-PURPOSE-VERSION`. `PURPOSE` is a digest of what was asked
 for, such as a folder of images at one size, and `VERSION` one of the sources' names and

@@ -1,4 +1,4 @@
-"""Lets sweeps and comparisons of releases up to 0.4.0 recognize their decoded images.
+"""Keeps sweeps and comparisons of releases up to 0.4.0 valid with a new image cache.
 
 Their journals know a large copy only by its size and time of modification. That copy,
 `.diamond/KEY.npy`, may be stale and is never served. But if the new copy turns out to

@@ -1,4 +1,4 @@
-"""Keeps the entries that a process uses from being deleted, until that process ends.
+"""Protects the cache entries that a process uses from deletion, until it exits.
 
 A shared file system may have no locks, so the process puts an empty file beside the
 entry, its *mark*. Its own host can tell whether it is alive. For other hosts, it keeps

@@ -1,4 +1,4 @@
-"""Says where a cache lies, who may read it, and when it is stale.
+"""Defines the location, permissions and invalidation of caches.
 
 What is made from data lies in `.diamond/` in the data's folder, called `root` here, so
 that all who read the data share the work. If that cannot be written, it lies in the

@@ -1,4 +1,4 @@
-"""Notices damage to the files of a cache.
+"""Detects corrupt cache files by their checksums.
 
 A small file of JSON carries its own digest. A large file has a *seal* beside it,
 `NAME.seal`, with its checksum and the time at which it last changed.

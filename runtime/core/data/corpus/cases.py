@@ -1,4 +1,4 @@
-"""Tells the user what was odd in a corpus, and decides whether attention is masked."""
+"""Reports anomalies in a corpus, and decides on masking attention between documents."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""Warns before a run spends a long time on its text, which it need do only once.
+"""Warns if the one-time download and tokenization of a corpus will take long.
 
 The estimate has to come before any file is read, so it rests on their names and sizes.
 """

@@ -1,4 +1,4 @@
-"""Lets each source of a corpus go on from the place that a checkpoint has recorded.
+"""Resumes each source of a corpus from the position that a checkpoint has recorded.
 
 Files that a source has gained are put after the others, whatever their names. The text
 that the run knows is then the beginning of the new text, which its checksum confirms.

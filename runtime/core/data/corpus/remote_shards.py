@@ -1,4 +1,4 @@
-"""Opens tokens that have stayed in a bucket, with a bounded number of requests.
+"""Opens token shards in a bucket with a bounded number of requests.
 
 A store of Diamond's has an index, which tells all that a start must know. The files of
 other programs have none, and may be too many to look at. So a sample of them is opened,

@@ -1,4 +1,4 @@
-"""Reads and writes the index of a store that `diamondc tokenize` has written.
+"""Reads and writes the index of a corpus that `diamondc tokenize` has tokenized.
 
     NAME.tokenstore           The index, in JSON, which a scheme names as its `files`.
     NAME/CONTENT-N.tokens     The pieces of tokens, exactly as `store.py` makes them.

@@ -1,6 +1,6 @@
-"""Carries the *doubts* about a site's table to the coordinator and to the report.
+"""Encodes the warnings about a site's data for the coordinator and the report.
 
-A doubt is a warning about the data that can change a figure, such as a word for the
+A *doubt* is a warning about the data that can change a result, such as a word for the
 event that no row has. The warning itself may quote a value or name a row, so it stays
 at the site, which is one holder of data. Only its kind and its column leave, in the
 site's summary (`summaries.py`). Whoever receives them words the doubt anew, with the

@@ -1,4 +1,4 @@
-"""Makes sure that a number means the same class, token or column at all sites.
+"""Makes all sites use the same ids for classes, tokens and columns.
 
 Sites, the separate holders of data, exchange a *scan*, a short description of their
 files, before training. This module handles the scans of images, text, chats and a

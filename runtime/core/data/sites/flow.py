@@ -1,4 +1,4 @@
-"""Counts the *flow* of a table's rows: how many each site read, left out and used.
+"""Counts the rows that each site has read, excluded and used, for a flow diagram.
 
 A medical paper reports these numbers in a flow diagram, which shows how many patients
 were excluded at each stage. A row that was read is either filtered out by the scheme's

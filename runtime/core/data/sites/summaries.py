@@ -1,4 +1,4 @@
-"""Defines the *summary* that a site tells the others of its examples.
+"""Defines the summary of its dataset (counts and shapes) that each site shares.
 
 A site is one holder of data. Its summary has its numbers of examples and classes and
 the shapes of its arrays, from which the model's input and output sizes follow. The

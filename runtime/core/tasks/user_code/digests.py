@@ -1,4 +1,4 @@
-"""Recognizes a user's function by what it computes, wherever its code lies.
+"""Fingerprints a user's function by what it computes, and not by its source file.
 
 Runs, journals and sites all compare code in this way. The function is traced on shapes,
 so no weights or data are needed. A `CodeDigest` has up to three kinds of evidence:

@@ -1,6 +1,6 @@
-"""Lists the computations of a task in which a user's code takes part.
+"""Lists the computations that involve user code, so that they can be fingerprinted.
 
-`digests.py` recognizes each of them. They are those of one whole model on one device,
+`digests.py` hashes each of them. They are those of one whole model on one device,
 so they do not depend on the mesh, unless it has a pipeline or experts. Another kind of
 plugin needs only an entry in `list_own_code`, for runs, journals and sites to compare
 it.

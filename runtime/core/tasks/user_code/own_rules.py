@@ -1,6 +1,6 @@
-"""Lists the computations of a plugin's consistency rules and outer optimizers.
+"""Lists user-defined consistency rules and outer optimizers, for fingerprinting.
 
-`digests.py` recognizes them, so that a checkpoint, a journal or another site notices
+`digests.py` hashes them, so that a checkpoint, a journal or another site notices
 when that code has changed.
 """
 

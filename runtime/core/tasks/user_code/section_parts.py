@@ -1,4 +1,4 @@
-"""Makes a pipeline's functions for a model that has no `embed` and `head` to call.
+"""Derives pipeline stage functions for a model without `embed` and `head` methods.
 
 A PyTorch model computes what comes before and after its blocks in one graph, which may
 hold the loss too. So a trace of the loss is cut before and after the blocks, as it is

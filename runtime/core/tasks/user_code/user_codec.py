@@ -1,4 +1,4 @@
-"""Tries a user's codecs on made-up blocks before training, and lists them for digests.
+"""Tests user-defined codecs on synthetic data, and lists them for fingerprinting.
 
 `compiler/exchange/own_codec.py` checks shapes and types. The faults that are sought
 here show only in values, and a run would turn them into a poor or non-finite loss.

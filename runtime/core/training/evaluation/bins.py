@@ -1,4 +1,4 @@
-"""Pools the rows of neighbouring bins, so that no small count leaves a site.
+"""Merges neighbouring histogram bins, so that no small count leaves a site.
 
 A site is one holder of data, and its policy may demand that every count which it sends
 is 0 or covers at least `min_rows` rows. To meet that demand, the rows of a histogram

@@ -1,4 +1,4 @@
-"""Words what a run tells its user about an evaluation."""
+"""Formats the log lines and warnings about an evaluation."""
 
 from collections.abc import Iterator, Sequence
 

@@ -1,4 +1,4 @@
-"""Refuses a change of settings that the trained arrays do not fit, before hosts start.
+"""Rejects changed settings that do not match a checkpoint's arrays, before launch.
 
 A launcher has the checkpoint's list of arrays. A coordinator has no checkpoint, and
 derives that list from the former settings. Neither reads or allocates an array.

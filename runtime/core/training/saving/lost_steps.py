@@ -1,4 +1,4 @@
-"""Notices that a run has got further than the checkpoints that its directory has now.
+"""Detects missing checkpoints, by comparing a run's log with its directory.
 
 The usual cause is a copy that is incomplete or still arriving. The run's log tells how
 far it had got, but not which steps it had saved. So a start is refused only where no

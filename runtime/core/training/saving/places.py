@@ -1,4 +1,4 @@
-"""Stores a run's place in its data in its checkpoints, and reads it back.
+"""Saves and restores a run's position, or *place*, in its data with its checkpoints.
 
 The place decides which text is held out, so it is needed to open the data. That comes
 before the run's directory is locked and its checkpoints are verified. `check_place`

@@ -1,4 +1,4 @@
-"""Tokenizes conversations a few at a time, for the store of `data/corpus/store.py`.
+"""Tokenizes conversations in small batches, and marks the tokens of the answers.
 
 A conversation gives one *sequence* of tokens, or several if its answers need rows of
 their own. A token of an answer, which the model should learn to predict, is stored as

@@ -1,4 +1,4 @@
-"""Runs a graph's subgraphs in turn, so that blocks can be looped over or recomputed.
+"""Runs a PyTorch graph by subgraphs, so its blocks can be scanned or rematerialized.
 
 `subgraphs.py` cuts the graph. A chain of blocks goes to `apply_blocks`, as the blocks
 of any Flax model do, and whatever the run has asked for then happens there.

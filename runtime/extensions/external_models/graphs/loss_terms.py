@@ -1,4 +1,4 @@
-"""Finds the quotients of sums in the graph of a loss, and keeps them undivided.
+"""Splits the means in a PyTorch loss into sums and counts, to reduce them globally.
 
 `cross_entropy` divides the sum of its losses by the count of targets that it does not
 ignore. That count differs between devices and microbatches, so an average of their

@@ -1,4 +1,4 @@
-"""Gives the nodes before a model's first block an order that no process can change.
+"""Sorts the graph nodes before a model's first block, so imports are deterministic.
 
 Several families prepare their positions in a loop over a `set` of strings, whose order
 differs from one Python process to the next. Two imports of one download would then

@@ -1,4 +1,4 @@
-"""Cuts a graph into *subgraphs*: one for each block, and for the code between.
+"""Splits a PyTorch graph into *subgraphs*, for each block and for the code between.
 
 A model's *blocks* are its repeated layers, and each node of a graph names the block
 whose code made it. As a function of its own, a block can be recomputed in the backward

@@ -1,4 +1,4 @@
-"""Finds the blocks of a PyTorch module, and spares an import from tracing each of them.
+"""Finds the repeated blocks of a PyTorch module, so that each kind is traced once.
 
 This module needs PyTorch. Tracing takes time in proportion to the number of operators,
 and most of those are in blocks that differ only in their weights. Such a block is a

@@ -1,4 +1,4 @@
-"""Spares an import's trace the work of PyTorch that does not change the graph.
+"""Speeds up `torch.export` by caching symbolic shapes and skipping stack traces.
 
 The batch size is a symbol during a trace. PyTorch derives each tensor's strides, bytes
 and contiguity from it with SymPy, although a model has only a few distinct shapes. It

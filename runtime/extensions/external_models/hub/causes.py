@@ -1,4 +1,4 @@
-"""Turns each failure of a request into an error with its cause and a way out.
+"""Turns failed requests to the Hugging Face Hub into errors with a cause and a fix.
 
 Every request runs inside `explain_failures`. That first checks this machine's offline
 mode, proxies and login, and then translates what the request raises. The error's class

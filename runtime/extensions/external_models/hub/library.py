@@ -1,4 +1,4 @@
-"""Imports `huggingface_hub`, which is an extra, and sets it up for Diamond."""
+"""Imports and configures `huggingface_hub`, which is an optional dependency."""
 
 import logging
 

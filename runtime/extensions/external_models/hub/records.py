@@ -1,4 +1,4 @@
-"""Keeps in the Hub's cache what is needed to find a model there without the Hub.
+"""Caches the commits and file lists of Hugging Face Hub models, for offline use.
 
 In a repository's folder, `refs/REVISION` has the commit of a branch or a tag, and
 `trees/COMMIT.json` is the list of files that `snapshot_download` has stored. Diamond

@@ -1,4 +1,4 @@
-"""Writes and opens the folder of `diamondc import`, which trains without PyTorch.
+"""Converts PyTorch models to folders that train without PyTorch, and opens those.
 
 The folder holds a model's graph of operators, its weights, and a description of the
 inputs that it takes. To write one, `library_models.py` loads a model with

@@ -1,4 +1,4 @@
-"""Replaces the masks of a traced language model by its documents and windows.
+"""Replaces a traced model's attention masks with document and sliding-window masking.
 
 A config does not tell for certain what a mask hides, since each family has its own code
 for that. So each mask is computed for two rows at the full length. It is replaced only

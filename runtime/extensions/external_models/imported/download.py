@@ -1,6 +1,6 @@
-"""Writes, verifies and opens the weights of an imported folder.
+"""Links, verifies and opens the published weight files of an imported PyTorch model.
 
-The folder's `download/` has the published files, unchanged. They are hard links where
+Its folder's `download/` has the published files, unchanged. They are hard links where
 possible, so a program that rewrites the original files changes these too. A file is
 therefore compared with its digest in `layout.json` before its first value is read. A
 machine that runs one stage of a pipeline thus hashes only that stage's files, and need

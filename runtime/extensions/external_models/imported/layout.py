@@ -1,4 +1,4 @@
-"""Says of which published tensors each tensor of an imported graph is made.
+"""Maps the tensors of a published checkpoint to those of the imported graph.
 
 An imported folder keeps the files of its download unchanged. But the graph has the
 names and the shapes of the loaded PyTorch model, and `transformers` renames, stacks,

@@ -1,4 +1,4 @@
-"""Finds the layout of a download by watching how `transformers` would load it.
+"""Infers how `transformers` renames and converts checkpoint tensors when it loads.
 
 The library has a table of renamings and conversions for each family of models. This
 module runs those on *symbols*, which have no values and record what is done to them. It

@@ -1,4 +1,4 @@
-"""Computes with a download's weights while holding only a slice of each large one.
+"""Runs operators on large pretrained weights slice by slice, to save memory.
 
 An import compares in fp32, in which a table of tokens or one block's experts may take
 many gigabytes. So the three operators that read such weights have a second form here,

@@ -1,4 +1,4 @@
-"""Runs a model of PyTorch whose weights stay in the files of its download.
+"""Runs a PyTorch model while loading each weight from disk only when it is used.
 
 Each matrix of such a model is a *placeholder*, which has the right shape but repeats a
 single NaN. That is all that tracing needs. When the model really runs, each of

@@ -1,4 +1,4 @@
-"""Gives the adapters of a run their first values, from the base or from `start`.
+"""Initializes LoRA adapters from the pretrained model or from saved `peft` adapters.
 
 The rows of `tokens` begin as those of the pretrained model. A folder for `peft` is
 converted to the scheme's `rank` and `alpha` without changing what the model computes.

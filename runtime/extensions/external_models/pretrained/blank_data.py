@@ -1,4 +1,4 @@
-"""Stands in for the data of a model of which only `config.json` has been downloaded.
+"""Makes dummy data to estimate costs when only a model's `config.json` is available.
 
 Without the tokenizer, no text can be read. Estimates of time and memory need only the
 shapes of a batch, however, and those follow from the scheme.

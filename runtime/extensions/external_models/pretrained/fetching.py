@@ -1,4 +1,4 @@
-"""Fetches a scheme's pretrained model, its *base*, if that is named as on the Hub.
+"""Downloads a scheme's pretrained model, if it is named by a Hugging Face Hub id.
 
 `pretrained = "OWNER/MODEL@COMMIT"` is also the path of the model's folder, so all other
 code reads it as it reads a local one. An imported model has the name as its `source`,

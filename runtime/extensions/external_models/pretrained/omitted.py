@@ -1,4 +1,4 @@
-"""Reads the frozen parameters that a checkpoint leaves to its pretrained model.
+"""Loads the frozen parameters that a checkpoint omits from the pretrained model.
 
 The coordinator of a served pipeline need not have that model, the *base*. Its
 checkpoints then hold only what was trained, and their metadata has the digests of the

@@ -1,4 +1,4 @@
-"""Warns if holding pretrained weights in few bits would erase a tuning that they have.
+"""Warns if quantizing pretrained weights would erase a fine-tuning merged into them.
 
 Adapters that were merged into a rounded base leave each value close to a level of its
 format, and rounding again puts it back (see `inference/original_base.py`). The values

@@ -1,4 +1,4 @@
-"""Finds the place of each stored tensor in a model, and loads it there.
+"""Matches pretrained tensors to a model's parameters, and loads them shard by shard.
 
 A `Task` holds a model, its loss and its optimizer as pure functions. This module
 replaces two of them. The new `init` returns zeros as placeholders for the pretrained

@@ -1,4 +1,4 @@
-"""Holds the models that learn by sums and are no regressions, one in each module.
+"""Holds the statistical models other than regressions, such as k-means and PCA.
 
 Start with `kmeans.py`, which shows how a model provides what `tasks/sums_contract.py`
 asks for. `describe.py` computes descriptive statistics, `kaplan_meier.py` survival

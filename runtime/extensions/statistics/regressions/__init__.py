@@ -1,4 +1,4 @@
-"""The regressions that learn by sums: linear, logistic, Poisson and Cox.
+"""Fits linear, logistic, Poisson and Cox regressions from statistics summed by site.
 
 Start with `regression.py`. A model of `families.py` gives the sums of its loss and of
 two derivatives, and `newton.py` takes a step with their totals. `closing.py` adds one

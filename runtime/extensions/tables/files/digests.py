@@ -1,4 +1,4 @@
-"""Recognizes files of a table that have been read before.
+"""Fingerprints a table's files, to reuse cached results and to detect changed data.
 
 A cached result, such as the statistics of a large table, is reused only while the files
 keep their stamps (`storage/caches/`). A checkpoint stores a hash of each file, so

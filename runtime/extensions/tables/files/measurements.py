@@ -1,4 +1,4 @@
-"""Parses the measurements of a large CSV file straight into numbers.
+"""Parses the decimal columns of a large CSV file directly to floats, as a fast path.
 
 A *measurement* is a column that the scheme reads only as numbers, and whose first rows
 have a value such as `0.25`, which can only have a decimal point. Its later text can

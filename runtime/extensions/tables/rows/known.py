@@ -1,4 +1,4 @@
-"""Applies what a scheme states of a table's columns in advance, in its `known` setting.
+"""Applies the categories and ranges that a scheme declares for columns (`known`).
 
 Normally the rows decide which values a category has, and a condition in `where` leaves
 out the rows beyond a range. Both reveal something of single rows, which no noise of

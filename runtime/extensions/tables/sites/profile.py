@@ -1,4 +1,4 @@
-"""Measures a table's *profile*, by which its columns are compared between sites.
+"""Computes a table's *profile*: column statistics for comparing the sites' data.
 
 The profile has each column's share of missing values, and the rough mean and standard
 deviation of each numeric column. Its *extras* cover the columns that are neither inputs

@@ -1,4 +1,4 @@
-"""Has what a coordinator does only for sites that are whole replicas.
+"""Implements the coordinator for sites that each train a whole replica.
 
 `transport.py` combines their updates, and `masked_transport.py` does so under secure
 aggregation. `mean_log.py` keeps the latest means, from which a returning site catches

@@ -1,4 +1,4 @@
-"""Puts the final model together from what a `Handover` fetches, and saves it.
+"""Fetches the final model from data-parallel sites, and saves it at the coordinator.
 
 Any whole replica that has saved the final step can supply the model. Under a robust
 mean, several are asked, and the model is the median of theirs.

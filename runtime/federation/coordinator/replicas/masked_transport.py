@@ -1,6 +1,6 @@
-"""Leads the rounds of a masked run, in which the coordinator sees only totals.
+"""Coordinates rounds under secure aggregation, where only the sums are revealed.
 
-Masks cancel only in a sum over all sites. Every site therefore takes part in every
+Random masks cancel only in a sum over all sites. So every site takes part in every
 round, and all resume from a checkpoint that each of them has. Losses and metrics arrive
 masked too, so only their totals can be read, once all sites have sent theirs.
 """

@@ -1,4 +1,4 @@
-"""Keeps the latest means at the coordinator, so that a returning site can catch up.
+"""Keeps recent averaged updates at the coordinator, for returning sites to catch up.
 
 The *means* are the results of an exchange that all sites get alike. They are usually
 compressed, and so much smaller than the training state. A site that returns during

@@ -1,4 +1,4 @@
-"""Carries what sites send each other if each is a whole replica.
+"""Relays the exchanges between data-parallel sites through the coordinator.
 
 This transport relays the pieces of the exchanges, and adds up the sites' evaluations.
 It also logs the *means*, the results of an exchange that all sites get alike, from

@@ -1,4 +1,4 @@
-"""Has what a coordinator does only for sites that are the stages of a pipeline.
+"""Implements the coordinator for sites that are the stages of a pipeline.
 
 1. `questions.py` takes the description of the data from the sites that have any, and
    `base_pins.py` compares the stages' pretrained weights.

@@ -1,4 +1,4 @@
-"""Copies the last step of a pipeline, after the final model and before the sites leave.
+"""Backs up a pipeline's last checkpoint at the coordinator before the sites leave.
 
 The final model has no optimizer, so no training can go on from it. People delete the
 directory of a finished run, and without this copy, one such site would send another

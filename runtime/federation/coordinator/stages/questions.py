@@ -1,4 +1,4 @@
-"""Receives the sites of a pipeline, of which only the readers have data to describe.
+"""Collects dataset descriptions from those sites of a pipeline that read data.
 
 The other sites send a summary without a value. The answer, which is the same for all,
 has the run's description of the data, and then None for each other site. Under

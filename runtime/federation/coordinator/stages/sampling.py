@@ -1,4 +1,4 @@
-"""Lets `diamondc sample` ask the stages, for as long as their run is served."""
+"""Lets `diamondc sample` generate text through the stages of a running pipeline."""
 
 import contextlib
 from collections.abc import Iterator

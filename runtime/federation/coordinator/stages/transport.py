@@ -1,4 +1,4 @@
-"""Carries what sites send each other if they are the stages of a pipeline.
+"""Relays activations, gradients and updates between the sites of a pipeline.
 
 The coordinator relays their messages, and combines the updates of any replicas. This
 transport accepts of both only what the instructions so far call for. Messages between

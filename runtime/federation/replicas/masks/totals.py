@@ -1,6 +1,6 @@
-"""Checks and answers the questions of a masked run that precede its training.
+"""Coordinates the key exchange and column statistics that start secure aggregation.
 
-In a *question*, each site sends a value, and all get the same answer. A masked run has
+In a *question*, each site sends a value, and all get the same answer. Such a run has
 three such questions of its own. For `ROSTER`, the coordinator passes the sites' public
 keys on as they are. For `SEALS`, site 0 sends the key by which all sites verify totals,
 encrypted for each site, and the others send zeros. For `MOMENTS`, each site sends the

@@ -1,4 +1,4 @@
-"""Has what a site does only if it trains a whole replica.
+"""Implements a site that trains a whole replica (data parallelism).
 
 Start reading at `replica.py`. `setup.py` opens the site's data and plans the run,
 `duties.py` gives the training loop its data and checkpoints, and `final_model.py` ends

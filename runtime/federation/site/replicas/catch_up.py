@@ -1,4 +1,4 @@
-"""Lets a returning site take the steps that it has missed, from their means alone.
+"""Lets a returning site catch up by replaying the averaged updates that it missed.
 
 The *means* are the results of an exchange that all sites get alike. The site runs the
 same compiled steps as the others did, but skips the gradients where it can. Wherever a

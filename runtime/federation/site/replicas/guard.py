@@ -1,4 +1,4 @@
-"""Checks what only a whole replica is asked for: its state, and changes of group.
+"""Validates the coordinator's requests to a replica for its state or a new group.
 
 `site/guard.py` says why a site refuses whatever its scheme does not call for.
 """

@@ -1,4 +1,4 @@
-"""Stacks the layers between a replica's training loop and its connection.
+"""Builds the middleware stack between a replica's training loop and its connection.
 
 Each layer is a `Link`: it has `send` and `receive`, does one job, and passes the
 message on.

@@ -1,4 +1,4 @@
-"""Checks the messages and the updates of a stage against the scheme that it accepted.
+"""Validates a pipeline stage's traffic against the scheme that its site accepted.
 
 The site accepts only the messages and the results of exchanges that its steps call for.
 What it sends passes the same check, so nothing leaves that its user was not shown.
@@ -67,7 +67,7 @@ class StageGuard(GuardedLink[PipelineSpec]):
                 is_due = self._spec.quorum and self._allowance.regroup(given)
                 require(is_due, "an update that it has had, or out of turn")
             case rounds.StageMessage(sender):
-                require(sender != self._site, "the use of its own post")
+                require(sender != self._site, "a message from this site itself")
                 try:
                     self._allowance.spend(message.header, message.layouts)
                 except ValueError:

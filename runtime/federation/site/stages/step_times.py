@@ -1,4 +1,4 @@
-"""Tells the coordinator what a stage's steps consist of, for `diamondc status`.
+"""Reports a stage's compute and wait times to the coordinator, for `diamondc status`.
 
 A stage *waits* while its training loop is blocked on a message, and otherwise counts as
 computing. Only that loop's messages pass this link, so what travels in the background
