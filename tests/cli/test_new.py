@@ -310,19 +310,67 @@ def new_for_sites(call, name, model):
     return call("new", name, "--model", model, "--site=l4,20,100", "--site=l4,5,50")
 
 
+def write_config(folder, **keys):
+    config = json.loads((ROOT / "examples/planning/config.json").read_text())
+    Path(folder).mkdir(parents=True, exist_ok=True)
+    Path(folder, "config.json").write_text(json.dumps(config | keys))
+
+
+def test_a_lone_config_is_left_to_plan_however_large_and_needs_no_library():
+    write_config(".")
+    command = [sys.executable, "-X", "importtime", "-m", "diamond.runtime.cli", "new"]
+    options = ["my crew", "--model=config.json", "--site=rtx3060,20,100"]
+    done = subprocess.run(command + options, capture_output=True, text=True, check=True)
+    # JAX takes seconds to import, and the others are extras.
+    assert not re.search(
+        r"\| +(jax|huggingface_hub|tokenizers)$", done.stderr, re.MULTILINE
+    )
+    file = "my crew/my_crew.diamond"
+    assert next_commands(done.stdout) == [
+        ["diamondc", "plan", file, "--write"],
+        ["diamondc", "explain", file],
+    ]
+    assert "accumulate = auto" in Path(file).read_text()
+
+
+@pytest.mark.parametrize(("limit", "context"), [(512, 512), (40960, 2048)])
+def test_a_draft_s_rows_are_no_longer_than_the_model_s(call, limit, context):
+    write_config("model", max_position_embeddings=limit)
+    assert new_for_sites(call, "p", "model")[0] == 0
+    assert f"context = {context} " in Path("p/p.diamond").read_text()
+
+
+@pytest.mark.parametrize(("model", "folder"), [("p/base", "base"), ("other", "base2")])
+def test_a_draft_copies_a_config_unless_it_is_in_place(call, model, folder):
+    write_config("p/base")
+    write_config("other", num_hidden_layers=2)
+    config = Path(model, "config.json").read_text()
+    assert new_for_sites(call, "p", model)[0] == 0
+    assert f'pretrained = "{folder}"' in Path("p/p.diamond").read_text()
+    assert Path("p", folder, "config.json").read_text() == config
+    assert "64" in Path("p/base/config.json").read_text()
+
+
 @pytest.mark.parametrize(
-    ("download", "folder"), [("my model", "base"), ("p/base", "imported")]
+    ("download", "folder"), [("my model", "base"), ("p/base", "base2")]
 )
 def test_another_family_is_led_through_its_import(call, download, folder):
-    Path(download).mkdir(parents=True)
-    Path(download, "config.json").write_text('{"model_type": "gemma4"}')
+    write_config(download, model_type="gemma4")
     code, _, err = new_for_sites(call, "p", download)
-    command, option = map(shlex.split, re.findall("`(.*?)`", err)[-2:])
-    assert code == 2 and option == ["--model", f"p/{folder}"]
-    assert command[1:] == ["import", download, "--to", option[1], "--length", "2048"]
-    write_model(Path(option[1]), "language")
+    assert code == 2 and "has no weights to import" in err
+    write_chat_model(Path(download), model_type="gemma4")
+    code, out, err = new_for_sites(call, "p", download)
+    assert code == 0, err
+    [command] = [x for x in next_commands(out) if x[:2] == ["diamondc", "import"]]
+    assert command[2:5] == [download, "--to", f"p/{folder}"]
+    assert load_text(Path("p/p.diamond").read_text())[0].model.folder == folder
+
+
+def test_an_import_is_used_where_it_is(call):
+    folder = "imported"
+    write_model(Path("p", folder), "language")
     before = {*list_tree()}
-    assert new_for_sites(call, "p", option[1])[0] == 0
+    assert new_for_sites(call, "p", f"p/{folder}")[0] == 0
     assert {*list_tree()} - before == {"p/p.diamond", "p/chats.jsonl"}
     text = Path("p/p.diamond").read_text()
     text = text.replace("auto over", "zero over").replace("= auto", "= 1")

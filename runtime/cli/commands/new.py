@@ -1,9 +1,8 @@
 """`diamondc new`: writes a small project to start from.
 
-Its files are rendered in memory, from a template (`new_templates.py`) or from a model's
-config and the user's machines (`new_sites.py`). This module writes either all of them
-or none, and then prints the commands to try next. A planned project is written by
-`fine_tuning/` instead.
+A template's files are rendered in memory (`new_templates.py`). This module writes
+either all of them or none, and then prints the commands to try next. The project of
+`--model` is written by `fine_tuning/` instead.
 """
 
 import contextlib
@@ -14,7 +13,6 @@ import shlex
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -22,13 +20,9 @@ from diamond.dsl.vocabulary.base.constraints import to_identifier
 from diamond.runtime.base.storage.files import to_local_path
 from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.cli import options
-from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.new_templates import TEMPLATES, Files, Template, render_project
 from diamond.runtime.cli.output import print_note
 from diamond.runtime.failures import SetupError, wrap_os_errors
-
-if TYPE_CHECKING:
-    from diamond.runtime.cli.fine_tuning.site_machines import Home
 
 EPILOG = "\n".join(
     [
@@ -125,6 +119,9 @@ def new(
     large for the VRAM, its frozen weights are quantized to four bits, and then the
     sequences are shortened. If it still does not fit, the command writes nothing, and
     exits with 1.
+
+    A local model without --chats gets a draft, whose layout `diamondc plan` chooses.
+    That needs only its config.json, unless the model has yet to be imported.
     """
     scheme_name = _derive_scheme_name(name)
     directory = to_local_path(name)
@@ -132,39 +129,18 @@ def new(
     if (fields or start) and not chats:
         raise click.UsageError("--fields and --start need --chats")
     if model or sites or chats:
-        from diamond.runtime.cli.fine_tuning.names import find_chats, parse_model
-        from diamond.runtime.cli.fine_tuning.site_machines import (
-            list_cards,
-            parse_homes,
-        )
-        from diamond.runtime.cli.new_sites import is_on_hub, render_sites
-
         if not model or not sites or template != "digits":
             raise click.UsageError(
                 "--model, --site and any --chats go together, without --template"
             )
-        homes = parse_homes(sites)
-        model = parse_model(model)
-        if chats or is_on_hub(model):
-            _write_tuning(
-                directory / f"{scheme_name}.diamond",
-                model=model,
-                chats=find_chats(chats) if chats else None,
-                fields=tuple(map(str.strip, fields.split(","))) if fields else (),
-                start=start,
-                homes=homes,
-            )
-            return
-        files = render_sites(scheme_name, model, homes, directory)
-        # Sites meet through a coordinator, as the actor engine's hosts do.
-        engine = " --engine actors" if len(list_cards(homes)) > 1 else ""
-        row = Template("", (f"plan {{file}}{engine} --write", "explain {file}"))
-    else:
-        files = render_project(template, scheme_name)
+        file = directory / f"{scheme_name}.diamond"
+        _write_tuning(file, model, sites, chats=chats, fields=fields, start=start)
+        return
+    files = render_project(template, scheme_name)
     _write_new_files(directory, files)
     for path in files:
         click.echo(f"wrote {click.format_filename(directory / path)}")
-    if name in TEMPLATES and name != template and not model:
+    if name in TEMPLATES and name != template:
         print_note(
             f"this is the template {template}; --template {name} selects that one"
         )
@@ -178,24 +154,30 @@ def new(
 def _write_tuning(
     file: Path,
     model: str,
-    chats: Path | None,
-    fields: tuple[str, ...],
+    sites: tuple[str, ...],
+    *,
+    chats: str | None,
+    fields: str | None,
     start: Path | None,
-    homes: "tuple[Home, ...]",
 ) -> None:
-    """Writes a planned scheme, and prints its summary and the next commands."""
+    """Writes the project of `--model`, and prints its summary and the next commands."""
     from diamond.runtime.base.console.progress import Progress, ProgressLines
     from diamond.runtime.base.console.progress_bar import ProgressBar
+    from diamond.runtime.cli.fine_tuning.names import find_chats, parse_model
+    from diamond.runtime.cli.fine_tuning.project import write_project
+    from diamond.runtime.cli.fine_tuning.site_machines import parse_homes
 
+    homes = parse_homes(sites)
+    model = parse_model(model)
+    chats_file = find_chats(chats) if chats else None
+    names = tuple(map(str.strip, fields.split(","))) if fields else ()
     _check_absent([file])
     # Somebody waits for this command even if it has no terminal, as in a notebook.
     progress: Progress = ProgressLines(sys.stderr, reminder_seconds=8)
     if sys.stderr.isatty():
         progress = ProgressBar(sys.stderr)
-    with progress.show_activity("starting"), freeze_imports():
-        from diamond.runtime.cli.fine_tuning.project import write_project
     summary, commands = write_project(
-        file, model, chats, homes, progress, fields=fields, start=start
+        file, model, chats_file, homes, progress, fields=names, start=start
     )
     click.echo(f"wrote {click.format_filename(file)}\n\n{summary}\n\nNext:")
     for command in commands:

@@ -5,15 +5,15 @@ import math
 import string
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.syntax.formatter import format_text
 from diamond.dsl.vocabulary import Rotated
-from diamond.runtime.cli.fine_tuning.adapters import Adapters
-from diamond.runtime.cli.fine_tuning.length import Conversations, Length
-from diamond.runtime.cli.fine_tuning.model import BaseModel
+from diamond.runtime.cli.fine_tuning.model import CONTEXT, BaseModel
 from diamond.runtime.cli.fine_tuning.site_machines import (
+    ROWS_PER_SITE,
     Home,
     choose_precision,
     format_machines,
@@ -21,6 +21,12 @@ from diamond.runtime.cli.fine_tuning.site_machines import (
 )
 from diamond.runtime.cli.new_templates import read_template
 
+if TYPE_CHECKING:  # These import JAX, which a draft does not need.
+    from diamond.runtime.cli.fine_tuning.adapters import Adapters
+    from diamond.runtime.cli.fine_tuning.length import Conversations, Length
+
+DRAFT_STEPS = 500
+RANK = 16
 MAX_EVALUATIONS = 10
 # An evaluation sends its rows without a codec. With so many trained rows for each, even
 # the smallest stays within the share of the uploads that `serve` allows.
@@ -45,13 +51,13 @@ class Job:
 
     file: Path
     model: BaseModel
-    chats: Conversations
+    chats: "Conversations"
     homes: tuple[Home, ...]
-    length: Length
+    length: "Length"
     quantizes: bool = False
     pipeline: str = "auto"
     codec: Rotated | None = None
-    adapters: Adapters | None = None
+    adapters: "Adapters | None" = None
 
     @property
     def num_sites(self) -> int:
@@ -61,14 +67,6 @@ class Job:
     def render(self) -> Source:
         """Returns the scheme."""
         length = self.length
-        folder = _quote(self.model.folder)
-        model = f"model transformer {{ context = {length.context} }}"
-        pretrained = f"pretrained = {folder}"
-        if self.model.is_imported:
-            hub = self.model.hub
-            source = f"; source = {_quote(str(hub))}" if hub else ""
-            model = f"model imported {{ folder = {folder}{source} }}"
-            pretrained = ""
         data = [f"files = {_quote(self.chats.pattern)}", f"batch = {length.batch}"]
         if self.chats.fields:
             data.append(f"fields = [{', '.join(map(_quote, self.chats.fields))}]")
@@ -79,25 +77,24 @@ class Job:
         # One more evaluation precedes the first step.
         affordable = length.steps * length.batch // ROWS_PER_EVALUATION - 1
         period = math.ceil(length.steps / max(min(affordable, MAX_EVALUATIONS), 1))
-        text = string.Template(read_template("tuning.diamond")).substitute(
-            name=self.file.stem,
-            model=model,
+        archive = min(2 * period, length.steps)
+        epochs = format_count(length.epochs, "epoch")
+        return _fill_template(
+            self.file,
+            self.model,
+            length.context,
             data="; ".join(data),
-            pretrained=pretrained,
             lora=self._format_lora(),
-            epochs=format_count(length.epochs, "epoch"),
-            evaluate=period,
-            archive=min(2 * period, length.steps),
+            schedule=f"steps = {epochs}\nevaluate = {period}\narchive = {archive}",
             precision=choose_precision(self.homes),
             accumulate=f"accumulate = {length.batch}" if self.num_sites == 1 else "",
             machines=format_machines(
                 self.homes, self.pipeline, first_home_serves=True, codec=self.codec
             ),
         )
-        return Source(str(self.file), format_text(Source(str(self.file), text)))
 
     def _format_lora(self) -> str:
-        arguments = ["rank = 16"]
+        arguments = [f"rank = {RANK}"]
         if adapters := self.adapters:
             arguments = [
                 f"rank = {adapters.rank}",
@@ -109,6 +106,39 @@ class Job:
         if self.quantizes:
             arguments.append("base = nf4")
         return ", ".join(arguments)
+
+
+def render_draft(
+    file: Path, model: BaseModel, chats: str, homes: tuple[Home, ...]
+) -> Source:
+    """Returns a scheme that leaves its layout to `diamondc plan`."""
+    batch = ROWS_PER_SITE * len(list_cards(homes))
+    return _fill_template(
+        file,
+        model,
+        min(model.max_context, CONTEXT),
+        data=f"files = {_quote(chats)}; batch = {batch}",
+        lora=f"rank = {RANK}",
+        # Epochs could not be planned without the tokenizer.
+        schedule=f"steps = {DRAFT_STEPS}",
+        precision=choose_precision(homes),
+        accumulate="accumulate = auto",
+        machines=format_machines(homes, "auto", first_home_serves=False),
+    )
+
+
+def _fill_template(file: Path, base: BaseModel, context: int, **fields: str) -> Source:
+    folder = _quote(base.folder)
+    model = f"model transformer {{ context = {context} }}"
+    pretrained = f"pretrained = {folder}"
+    if base.is_imported:
+        source = f"; source = {_quote(str(base.hub))}" if base.hub else ""
+        model = f"model imported {{ folder = {folder}{source} }}"
+        pretrained = ""
+    text = string.Template(read_template("tuning.diamond")).substitute(
+        fields, name=file.stem, model=model, pretrained=pretrained
+    )
+    return Source(str(file), format_text(Source(str(file), text)))
 
 
 def _quote(text: str) -> str:

@@ -16,8 +16,8 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.runtime.base.system.notes import NoteFn, as_warning
-from diamond.runtime.cli.fine_tuning.model import BaseModel
-from diamond.runtime.cli.new_sites import CONTEXT, ROWS_PER_SITE
+from diamond.runtime.cli.fine_tuning.model import CONTEXT, BaseModel
+from diamond.runtime.cli.fine_tuning.site_machines import ROWS_PER_SITE
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.readers.records import (
     CSV_SUFFIXES,

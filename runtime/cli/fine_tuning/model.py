@@ -8,12 +8,14 @@ sizes of its files. No weights are read.
 import contextlib
 import math
 import os
+import shlex
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
 from diamond.dsl.vocabulary import Transformer
 from diamond.dsl.vocabulary.external_models.hugging_face import (
+    CONFIG,
     read_config,
     read_settings,
 )
@@ -21,24 +23,16 @@ from diamond.dsl.vocabulary.external_models.hugging_face_keys import (
     UnsupportedModelError,
 )
 from diamond.dsl.vocabulary.external_models.imported import GRAPH_FILE
-from diamond.dsl.vocabulary.external_models.names import HubModel
+from diamond.dsl.vocabulary.external_models.names import HubModel, is_hub_name
 from diamond.dsl.vocabulary.external_models.quantization import find_format
+from diamond.runtime.base.storage.files import to_local_path
 from diamond.runtime.base.system.notes import NoteFn
-from diamond.runtime.cli.new_sites import (
-    CONTEXT,
-    find_model_folder,
-    is_on_hub,
-    locate_import,
-)
-from diamond.runtime.extensions.external_models.hub.client import resolve_model
-from diamond.runtime.extensions.external_models.hub.folder import fetch_small_files
-from diamond.runtime.extensions.external_models.imported.folder import read_folder
-from diamond.runtime.extensions.external_models.imported.open import read_graph
 from diamond.runtime.extensions.external_models.pretrained.hugging_face_params import (
     map_params,
 )
 from diamond.runtime.failures import SetupError
 
+CONTEXT = 2048  # Only long conversations call for longer rows.
 MAX_CONTEXT = 8192
 # These are the bytes of a weight, by the format of a download. Four bits have scales.
 WEIGHT_BYTES = {None: 2, "fp8": 1, "nf4": 4.5 / 8, "mxfp4": 4.25 / 8}
@@ -85,25 +79,37 @@ class BaseModel:
 
 
 def open_model(
-    name: str, project: Path, undo: contextlib.ExitStack, note: NoteFn
+    name: str,
+    project: Path,
+    undo: contextlib.ExitStack,
+    note: NoteFn,
+    *,
+    has_chats: bool,
 ) -> BaseModel:
     """Returns the model of `--model`, and has `undo` remove what this has written.
+
+    Without `--chats`, the project gets only the config of a local model. `plan` then
+    reads no conversations, and so needs no chat template.
 
     Raises:
         SetupError: If the model cannot be tuned.
         DataError: If the Hub does not supply it.
     """
     hub = None
-    if is_on_hub(name):
-        hub = resolve_model(name, note)
+    is_path = os.path.lexists(name) or Path(name).name == CONFIG
+    if is_hub_name(name) and not is_path:
+        # These need an extra, which a local model does not.
+        from diamond.runtime.extensions.external_models.hub import client, folder
+
+        hub = client.resolve_model(name, note)
         path = project / str(hub)
         for each in (path.parent, path):
             if not os.path.lexists(each):
                 undo.callback(shutil.rmtree, each, ignore_errors=True)
-        download = fetch_small_files(hub, path, note)
+        download = folder.fetch_small_files(hub, path, note)
         num_bytes = sum(download.files[x].size for x in download.list_weights())
     else:
-        path = find_model_folder(name)
+        path = _find_folder(name)
         num_bytes = sum(x.stat().st_size for x in path.glob("model*.safetensors"))
     try:
         if os.path.lexists(path / GRAPH_FILE):
@@ -114,9 +120,10 @@ def open_model(
             note("this model has to be imported first, as the next steps show")
             return _describe_download(path, project, hub, num_bytes)
         sizes = (len(x.hf_names) * math.prod(x.hf_shape) for x in map_params(model))
+        place = _link_folder if hub or has_chats else _copy_config
         return BaseModel(
             path=path,
-            folder=_link_folder(path, project, undo),
+            folder=place(path, project, undo),
             hub=hub,
             num_parameters=sum(sizes),
             format=find_format(read_config(path)),
@@ -127,13 +134,27 @@ def open_model(
         raise SetupError(f"--model: {error}") from None
 
 
+def _find_folder(model: str) -> Path:
+    """Returns the folder of a local `--model`, which may also name its config."""
+    path = to_local_path(model)
+    folder = path.parent if path.name == CONFIG else path
+    if folder.is_file():
+        raise SetupError(f"--model takes a file named {CONFIG}, or its folder")
+    return folder
+
+
 def _describe_import(path: Path, project: Path) -> BaseModel:
-    folder = locate_import(path, project)
+    # These import JAX, which a mere config does not need.
+    from diamond.runtime.extensions.external_models.imported.folder import read_folder
+    from diamond.runtime.extensions.external_models.imported.open import read_graph
+
     about = read_folder(path)
+    if about.task != "language":
+        raise SetupError(f"--model takes a language model, but {path} is a classifier")
     tensors = read_graph(path).tensors.values()
     return BaseModel(
         path=path,
-        folder=folder,
+        folder=_locate_import(path, project),
         hub=None,
         num_parameters=sum(math.prod(x.shape) for x in tensors if x.value is None),
         format=find_format(read_config(path)),
@@ -141,6 +162,24 @@ def _describe_import(path: Path, project: Path) -> BaseModel:
         packs=about.packs,
         is_imported=True,
     )
+
+
+def _locate_import(folder: Path, project: Path) -> str:
+    """Returns the name by which a project's scheme finds an imported model.
+
+    A scheme reads only files below its own directory. The folder may be far too large
+    to copy there, so it has to be in the project already.
+    """
+    # A run follows no symbolic link out of the project, so the real places count.
+    folder = Path(os.path.relpath(os.path.realpath(folder)))
+    inside = Path(os.path.relpath(folder, os.path.realpath(project)))
+    if ".." in inside.parts:
+        raise SetupError(
+            f"{folder} is outside the project, where its scheme cannot read: move it "
+            f"into {project}/, or write the project beside it with `diamondc new "
+            f"{shlex.quote(os.path.normpath(folder / '..'))}` and the same options"
+        )
+    return str(inside)
 
 
 def _describe_download(
@@ -188,6 +227,21 @@ def _link_folder(path: Path, project: Path, undo: contextlib.ExitStack) -> str:
     link.symlink_to(path.resolve())
     undo.callback(link.unlink)
     return link.name
+
+
+def _copy_config(path: Path, project: Path, undo: contextlib.ExitStack) -> str:
+    """Returns the name of a folder in the project that has the config of `path`."""
+    folder = project / "base"
+    if folder.resolve() == path.resolve():
+        return folder.name
+    if os.path.lexists(folder / CONFIG):
+        folder = project / find_free_name(project, "base")
+    if not folder.exists():
+        folder.mkdir()
+        undo.callback(folder.rmdir)
+    undo.callback((folder / CONFIG).unlink, missing_ok=True)
+    shutil.copyfile(path / CONFIG, folder / CONFIG)
+    return folder.name
 
 
 def find_free_name(project: Path, stem: str) -> str:

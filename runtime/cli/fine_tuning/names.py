@@ -68,6 +68,11 @@ def find_chats(text: str) -> Path:
     )
 
 
+def quote_path(path: Path) -> str:
+    """Returns a path as one word of a command, which is not taken for an option."""
+    return shlex.quote(f"./{path}" if str(path).startswith("-") else str(path))
+
+
 def _split_page(text: str) -> list[str] | None:
     """Returns the parts of the path in an address on the Hub, or else None."""
     pattern = _HUB_PAGE

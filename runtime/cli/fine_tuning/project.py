@@ -1,7 +1,8 @@
 """Fills a project's folder with a model's small files, conversations and a scheme.
 
 Planning reads the first two where the run will. So they are written first, and are
-removed again if no scheme comes of them.
+removed again if no scheme comes of them. A local model without `--chats` gets a
+*draft*, which is a scheme that is not planned yet, and needs no more than a config.
 """
 
 import contextlib
@@ -10,21 +11,14 @@ import os
 import shutil
 from pathlib import Path
 
-import jax
-
+from diamond.dsl.diagnostics.source import Source
 from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.system.notes import NoteFn, as_warning
-from diamond.runtime.cli.fine_tuning.adapters import place_adapters
-from diamond.runtime.cli.fine_tuning.fit import fit_job
-from diamond.runtime.cli.fine_tuning.job import Job
-from diamond.runtime.cli.fine_tuning.length import (
-    choose_context,
-    choose_length,
-    read_conversations,
-)
-from diamond.runtime.cli.fine_tuning.model import open_model
+from diamond.runtime.cli.fine_tuning.job import Job, render_draft
+from diamond.runtime.cli.fine_tuning.model import BaseModel, open_model
+from diamond.runtime.cli.fine_tuning.names import quote_path
 from diamond.runtime.cli.fine_tuning.site_machines import CPU, Home, list_cards
-from diamond.runtime.cli.fine_tuning.summary import describe_fit, list_next_steps
+from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.new_templates import TEMPLATES
 from diamond.runtime.failures import SetupError, wrap_os_errors
 
@@ -48,10 +42,7 @@ def write_project(
         DataError: If the model's files or the conversations cannot be read.
         InvalidSchemeError: If the model does not fit.
     """
-    # Planning needs no card, and must not take the memory of one that is training.
-    jax.config.update("jax_platforms", "cpu")
     project = file.parent
-    cards = list_cards(homes)
     note = progress.note
     with wrap_os_errors(f"{file} cannot be written"), contextlib.ExitStack() as undo:
         for folder in reversed(file.parents):
@@ -59,31 +50,68 @@ def write_project(
                 folder.mkdir()
                 undo.callback(shutil.rmtree, folder, ignore_errors=True)
         with progress.show_activity("reading the model's small files"):
-            model = open_model(model_name, project, undo, note)
-            adapters = (
-                place_adapters(start, model, project, undo, note) if start else None
-            )
+            has_chats = chats_file is not None
+            model = open_model(model_name, project, undo, note, has_chats=has_chats)
+        name = _place_chats(chats_file, project, undo, note)
+        if not (has_chats or model.hub or model.needs_import):
+            _write_scheme(file, render_draft(file, model, name, homes), undo)
+            return _describe_draft(file, model, len(list_cards(homes)))
+        with progress.show_activity("loading the planner"), freeze_imports():
+            # These take seconds to import, which a draft is spared.
+            import jax
+
+            from diamond.runtime.cli.fine_tuning import adapters, fit, length, summary
+        # Planning needs no card, and must not take the memory of one that is training.
+        jax.config.update("jax_platforms", "cpu")
+        earlier = None
+        if start:
+            with progress.show_activity("reading the adapters"):
+                earlier = adapters.place_adapters(start, model, project, undo, note)
         with progress.show_activity("reading the conversations"):
-            name = _place_chats(chats_file, project, undo, note)
-            chats = read_conversations(
+            chats = length.read_conversations(
                 project,
                 name,
                 model,
                 note,
                 fields=fields,
-                start=adapters.folder if adapters else None,
+                start=earlier.folder if earlier else None,
             )
-            context = choose_context(chats, model, len(cards), is_on_cpu=CPU in cards)
-            length = choose_length(chats, model, context, len(cards), note)
+            cards = list_cards(homes)
+            context = length.choose_context(
+                chats, model, len(cards), is_on_cpu=CPU in cards
+            )
+            rows = length.choose_length(chats, model, context, len(cards), note)
         with progress.show_activity("planning"):
-            fit = fit_job(
-                Job(file, model, chats, homes, length, adapters=adapters), note
-            )
-        with file.open("x", encoding="utf-8") as stream:
-            undo.callback(file.unlink)
-            stream.write(fit.job.render().text)
-        undo.pop_all()
-    return describe_fit(fit, context), list_next_steps(fit.job)
+            job = Job(file, model, chats, homes, rows, adapters=earlier)
+            fitted = fit.fit_job(job, note)
+        _write_scheme(file, fitted.job.render(), undo)
+    return summary.describe_fit(fitted, context), summary.list_next_steps(fitted.job)
+
+
+def _write_scheme(file: Path, scheme: Source, undo: contextlib.ExitStack) -> None:
+    """Writes the project's last file, after which nothing is undone."""
+    with file.open("x", encoding="utf-8") as stream:
+        undo.callback(file.unlink)
+        stream.write(scheme.text)
+    undo.pop_all()
+
+
+def _describe_draft(
+    file: Path, model: BaseModel, num_sites: int
+) -> tuple[str, list[str]]:
+    """Returns the summary of a draft, and the next commands."""
+    lines = ["this is a draft, in which `diamondc plan` fills in each `auto`"]
+    folder = file.parent / model.folder
+    if not (folder / "tokenizer.json").exists():
+        lines.append(f"before training, put the rest of the model into {folder}")
+    engine = ""
+    if num_sites > 1:
+        lines.append("the coordinator's link counts as free, unless you add it")
+        # Sites meet through a coordinator, as the actor engine's hosts do.
+        engine = " --engine actors"
+    name = quote_path(file)
+    commands = [f"diamondc plan {name}{engine} --write", f"diamondc explain {name}"]
+    return "\n  ".join(lines), commands
 
 
 def _place_chats(

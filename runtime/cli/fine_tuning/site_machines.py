@@ -17,6 +17,8 @@ from diamond.runtime.tools.autoconfig.pipelines import list_stage_bits
 from diamond.runtime.tools.autoconfig.site_order import choose_order
 
 CPU = "cpu"
+# A batch with this many rows for each site suits replicas and microbatches alike.
+ROWS_PER_SITE = 8
 _FORM = (
     "write CARD,UP,DOWN in Mbit/s, as in rtx4090,40,250. A card is one of "
     f"{', '.join(sorted(ACCELERATORS))}, or {CPU}, or is described as in "

@@ -5,7 +5,6 @@ none, and gets only the size of its weights. `list_next_steps` writes the comman
 """
 
 import itertools
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from diamond.runtime.base.system.libraries import find_version
 from diamond.runtime.base.targets import BARELY
 from diamond.runtime.cli.fine_tuning.fit import Estimate, Fit, count_weight_bytes
 from diamond.runtime.cli.fine_tuning.job import Job
+from diamond.runtime.cli.fine_tuning.names import quote_path
 from diamond.runtime.cli.fine_tuning.site_machines import CPU, Home, list_cards
 from diamond.runtime.cli.own_site import name_site_directory
 from diamond.runtime.extensions.external_models.pretrained.shards import find_hub_shards
@@ -47,7 +47,7 @@ def describe_fit(fit: Fit, wanted_context: int) -> str:
             f"{format_bytes(sum(fit.usable))} that the sites offer",
             _describe_import(job),
             "the rest of the memory and the time are known only after the import: see "
-            f"`diamondc explain {_quote(job.file)}` then",
+            f"`diamondc explain {quote_path(job.file)}` then",
         ]
     chats = format_count(len(job.chats.lengths), "conversation")
     return "\n  ".join([f"{title}, with {chats}", *lines])
@@ -190,16 +190,16 @@ def list_next_steps(job: Job) -> list[str]:
     if job.model.needs_import:
         if not find_version("transformers"):
             lines.append(format_extra_command("import"))
-        source = job.model.hub or _quote(job.model.path)
-        target = _quote(job.file.parent / job.model.folder)
+        source = job.model.hub or quote_path(job.model.path)
+        target = quote_path(job.file.parent / job.model.folder)
         length = job.length.context
         lines.append(f"diamondc import {source} --to {target} --length {length}")
     if job.num_sites == 1:
-        return [*lines, f"diamondc run {_quote(job.file)}"]
+        return [*lines, f"diamondc run {quote_path(job.file)}"]
     if not find_version("grpcio"):
         lines.append(format_extra_command("sites"))
     host = "0.0.0.0" if len(job.homes) > 1 else "127.0.0.1"
-    serve = f"diamondc serve {_quote(job.file)} --listen {host}:8443 --site 0"
+    serve = f"diamondc serve {quote_path(job.file)} --listen {host}:8443 --site 0"
     lines.append(_select_card(job.homes[0], 0) + serve)
     if len(job.homes) > 1:
         lines.append(
@@ -231,8 +231,3 @@ def _select_card(home: Home, card: int) -> str:
         "XLA_PYTHON_CLIENT_PREALLOCATE=true "
         f"CUDA_DEVICE_ORDER=PCI_BUS_ID CUDA_VISIBLE_DEVICES={card} "
     )
-
-
-def _quote(path: Path) -> str:
-    """Returns a path as one word of a command, which is not taken for an option."""
-    return shlex.quote(f"./{path}" if str(path).startswith("-") else str(path))
