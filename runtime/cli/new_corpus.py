@@ -1,4 +1,4 @@
-"""Generates the corpus of the template `shards`, in the form of a published one.
+"""Generates a small, sharded pretraining corpus for `diamondc new --template shards`.
 
 The corpus has two sources, which ask different things of a model. A story chooses its
 hero and its object at random and mentions both again, so the model must look back at
@@ -23,7 +23,7 @@ PLACES = ("garden", "market", "harbour", "library", "station", "kitchen")
 COLOURS = ("red", "blue", "green", "yellow", "black")
 THINGS = ("key", "ball", "book", "hat", "coin", "kite")
 ENDINGS = ("took the {} home", "gave the {} to a friend", "hid the {} in a box")
-# Each animal has a home, a food and a way to move.
+# Each animal has a habitat, a food and a way to move.
 ANIMALS = {
     "otter": ("river", "fish", "swims"),
     "camel": ("desert", "thorns", "walks"),
@@ -67,8 +67,8 @@ def _write_story(rng: random.Random) -> str:
 def _write_facts(rng: random.Random) -> str:
     sentences = []
     for animal in rng.sample(list(ANIMALS), 3):
-        home, food, moves = ANIMALS[animal]
-        facts = f"lives in the {home}", f"eats {food}", moves
+        habitat, food, moves = ANIMALS[animal]
+        facts = f"lives in the {habitat}", f"eats {food}", moves
         sentences.append(f"The {animal} {' and '.join(rng.sample(facts, 2))}.")
     return " ".join(sentences)
 

@@ -1,4 +1,4 @@
-"""The projects that `diamondc new` writes: one row each, with their generated data.
+"""The starter projects of `diamondc new --template`, and their synthetic data.
 
 The scheme of a template `x` is the package data `templates/x.diamond.in`.
 """

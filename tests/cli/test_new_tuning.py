@@ -18,7 +18,10 @@ from diamond.runtime.cli.fine_tuning import fit, length
 from diamond.runtime.cli.fine_tuning.length import Conversations, Length, choose_context
 from diamond.runtime.cli.fine_tuning.model import BaseModel
 from diamond.runtime.cli.fine_tuning.names import parse_model
-from diamond.runtime.cli.fine_tuning.site_machines import format_machines, parse_homes
+from diamond.runtime.cli.fine_tuning.site_machines import (
+    format_machines,
+    parse_machines,
+)
 from diamond.runtime.extensions.external_models.chats.template import PLAIN
 from diamond.runtime.extensions.external_models.pretrained.shards import find_hub_shards
 from diamond.runtime.failures import InvalidSchemeError
@@ -27,7 +30,7 @@ from tests.helpers.model_folders import split_weights, write_chat_model
 from tests.helpers.stand_in_hub import serve_hub
 
 FILE = Path("crew/crew.diamond")
-TWO_HOMES = ("rtx3060,20,100", "RTX 4060 Ti,10,50")
+TWO_MACHINES = ("rtx3060,20,100", "RTX 4060 Ti,10,50")
 
 
 @pytest.fixture(autouse=True)
@@ -63,7 +66,7 @@ def test_a_name_gives_a_pinned_pipeline_that_takes_what_explain_says(call, hub):
     write_chat_model(Path("tiny"))
     split_weights(Path("tiny"))
     model = hub.publish("owner/tiny", Path("tiny"))
-    code, out, err = new(call, "owner/tiny", *TWO_HOMES)
+    code, out, err = new(call, "owner/tiny", *TWO_MACHINES)
     assert code == 0, err
     train = diamond.load(FILE).train
     assert (train.pretrained, train.adapt.base) == (str(model), None)
@@ -85,7 +88,7 @@ def test_an_index_that_names_an_unlisted_file_gives_no_sizes(call, hub):
     write_chat_model(Path("tiny"))
     split_weights(Path("tiny"))
     hub.publish("owner/tiny", Path("tiny"))
-    assert new(call, "owner/tiny", TWO_HOMES[0])[0] == 0
+    assert new(call, "owner/tiny", TWO_MACHINES[0])[0] == 0
     scheme = diamond.load(FILE)
     assert find_hub_shards(scheme, FILE.parent)
     [index] = FILE.parent.glob("**/model.safetensors.index.json")
@@ -170,7 +173,7 @@ def test_another_family_needs_only_its_import(call, hub):
     assert not hub.list_weights()
 
 
-def test_the_slowest_home_goes_last_and_the_middle_sends_fewer_bits(call):
+def test_the_slowest_machine_goes_last_and_the_middle_sends_fewer_bits(call):
     write_chat_model(Path("tiny"), model_type="gemma4")
     code, out, err = new(call, "tiny", "l4,22,80", "rtx3060,10,100", "rtx4090,40,100")
     assert code == 0, err
@@ -180,7 +183,7 @@ def test_the_slowest_home_goes_last_and_the_middle_sends_fewer_bits(call):
     assert sites.bandwidth == (22e6, 40e6, 10e6)
     assert "site 2 is the rtx3060 with 10 Mbit/s up, from --site number 1," in out
     assert scheme.parallelism[0].strategy.compression.gradient_bits == (0.5, 3)
-    # Of 9.5 bits that are relayed for a value, 9 leave the first home and 6.5 come.
+    # Of 9.5 bits that are relayed for a value, 9 leave the first machine and 6.5 come.
     assert coordinator.bandwidth == pytest.approx(22e6 * 9.5 / 9, rel=0.005)
     assert coordinator.down == pytest.approx(80e6 * 9.5 / 6.5, rel=0.005)
 
@@ -190,7 +193,7 @@ def test_a_missing_template_and_a_broken_line_are_settled_and_told(call):
     Path("tiny/chat_template.jinja").unlink()
     with Path("my [1].jsonl").open("a") as file:
         file.write('{"messages": 3}\n')
-    code, out, err = new(call, "tiny", *TWO_HOMES)
+    code, out, err = new(call, "tiny", *TWO_MACHINES)
     assert code == 0 and "1 of 62 conversations are invalid" in err
     data = load_text(FILE.read_text())[0].data
     assert (data.template, data.invalid) == ("plain", "drop")
@@ -201,7 +204,7 @@ def test_a_file_of_which_much_is_invalid_is_refused(call):
     write_chat_model(Path("tiny"))
     with Path("my [1].jsonl").open("a") as file:
         file.write('{"messages": 3}\n' * 9)
-    code, _, err = new(call, "tiny", *TWO_HOMES)
+    code, _, err = new(call, "tiny", *TWO_MACHINES)
     assert code and "9 of 70 conversations" in err and "line 62" in err
     assert not Path("crew").exists()
 
@@ -211,7 +214,7 @@ def test_no_file_is_overwritten(call, name):
     write_wide_model()
     Path("crew").mkdir()
     Path("crew", name).write_text("mine")
-    code, _, err = new(call, "wide", *TWO_HOMES)
+    code, _, err = new(call, "wide", *TWO_MACHINES)
     assert code == 2 and "would overwrite" in err
     assert [path.read_text() for path in Path("crew").iterdir()] == ["mine"]
 
@@ -246,16 +249,16 @@ def test_more_data_gets_fewer_epochs():
 
 
 def load_machines(*sites):
-    homes = parse_homes(sites)
-    return load_text(format_machines(homes, "zero", first_home_serves=True))[0]
+    machines = parse_machines(sites)
+    return load_text(format_machines(machines, "zero", first_machine_serves=True))[0]
 
 
-def test_two_cards_share_a_link_and_the_first_home_relays():
+def test_two_cards_share_a_link_and_the_first_machine_relays():
     scheme = load_machines("l4,30,90", "rtx4090 + rtx3060,20,100")
     sites, coordinator = scheme.hardware
     assert scheme.device == ("l4", "rtx4090", "rtx3060")
     assert sites.bandwidth == (30e6, 10e6, 10e6)
-    # Three of a microbatch's four messages leave the first home.
+    # Three of a microbatch's four messages leave the first machine.
     assert coordinator.bandwidth == 40e6
 
 

@@ -165,9 +165,9 @@ def _write_tuning(
     from diamond.runtime.base.console.progress_bar import ProgressBar
     from diamond.runtime.cli.fine_tuning.names import find_chats, parse_model
     from diamond.runtime.cli.fine_tuning.project import write_project
-    from diamond.runtime.cli.fine_tuning.site_machines import parse_homes
+    from diamond.runtime.cli.fine_tuning.site_machines import parse_machines
 
-    homes = parse_homes(sites)
+    machines = parse_machines(sites)
     model = parse_model(model)
     chats_file = find_chats(chats) if chats else None
     names = tuple(map(str.strip, fields.split(","))) if fields else ()
@@ -177,7 +177,7 @@ def _write_tuning(
     if sys.stderr.isatty():
         progress = ProgressBar(sys.stderr)
     summary, commands = write_project(
-        file, model, chats_file, homes, progress, fields=names, start=start
+        file, model, chats_file, machines, progress, fields=names, start=start
     )
     click.echo(f"wrote {click.format_filename(file)}\n\n{summary}\n\nNext:")
     for command in commands:

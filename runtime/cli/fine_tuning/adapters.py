@@ -1,4 +1,4 @@
-"""Brings the adapters of `--start` into a project, and finds a `lora` for them."""
+"""Copies the LoRA adapters that a fine-tuning starts from, and finds their rank."""
 
 import contextlib
 import os

@@ -1,9 +1,9 @@
-"""Plans a tuning for its cards, and makes the mildest changes with which it fits.
+"""Fits a fine-tuning into GPU memory: splits the model, and quantizes if need be.
 
 The sites are always the stages of one pipeline, since replicas would each need the
 conversations. If no cut fits, the frozen weights are rounded to four bits, and then
 the rows are halved. `plan` only offers such changes, but a new scheme has no settings
-of the user's to keep. For the same reason, the homes may change places.
+of the user's to keep. For the same reason, the machines may change places.
 """
 
 from dataclasses import dataclass, replace
@@ -25,7 +25,7 @@ from diamond.runtime.cli.fine_tuning.site_machines import (
     CPU,
     choose_precision,
     format_machines,
-    order_homes,
+    order_machines,
 )
 from diamond.runtime.core.data.dataset import no_log
 from diamond.runtime.devices import count_usable_bytes
@@ -61,7 +61,7 @@ class Fit:
         job: The job, with any changes.
         usable: The bytes that each site may use.
         estimate: Its costs, which are unknown until its model is imported.
-        order: For each of the job's homes, its index among those that were given.
+        order: For each of the job's machines, its index among those that were given.
     """
 
     job: Job
@@ -79,8 +79,10 @@ def count_weight_bytes(job: Job) -> float:
 def fit_job(job: Job, note: NoteFn) -> Fit:
     """Returns a job with its pipeline, or raises `InvalidSchemeError` if none fits."""
     codec = _guess_codec(job)
-    order = order_homes(job.homes, codec)
-    job = replace(job, homes=tuple(job.homes[index] for index in order), codec=codec)
+    order = order_machines(job.machines, codec)
+    job = replace(
+        job, machines=tuple(job.machines[index] for index in order), codec=codec
+    )
     machine, usable = _look_up_cards(job, note)
     # Arithmetic spares the traces of what cannot fit.
     safe = sum(subtract_margin(size, machine.platform) for size in usable)
@@ -102,7 +104,7 @@ def fit_job(job: Job, note: NoteFn) -> Fit:
         search, best = _plan(job, machine)
         if search.fits(best):
             job = _adopt_pipeline(job, best)
-            # The coordinator's share of its home's link depends on the chosen bits.
+            # The coordinator's share of its machine's link depends on the chosen bits.
             scheme = replace(best.scheme, hardware=_load_machines(job).hardware)
             estimate = _estimate(search.pricer, best._replace(scheme=scheme))
             return Fit(job, usable, estimate=estimate, order=order)
@@ -120,11 +122,11 @@ def _adopt_pipeline(job: Job, best: Candidate) -> Job:
 
 def _load_machines(job: Job) -> Scheme:
     """Returns a scheme with nothing but the hardware and the precision of a job."""
-    machines = format_machines(
-        job.homes, "zero", first_home_serves=True, codec=job.codec
+    blocks = format_machines(
+        job.machines, "zero", first_machine_serves=True, codec=job.codec
     )
-    train = f"train {{ precision = {choose_precision(job.homes)} }}"
-    scheme, _ = load_text(f"{train}\n{machines}")
+    train = f"train {{ precision = {choose_precision(job.machines)} }}"
+    scheme, _ = load_text(f"{train}\n{blocks}")
     return scheme
 
 
@@ -144,8 +146,8 @@ def _guess_pipeline(job: Job) -> str:
 
 def _guess_codec(job: Job) -> Rotated:
     """Returns a codec for the links, before the time of computing is known."""
-    is_thin = len(job.homes) > 1 and any(
-        home.rates.up < _THIN_UPLOAD and CPU not in home.cards for home in job.homes
+    is_thin = len(job.machines) > 1 and any(
+        x.rates.up < _THIN_UPLOAD and CPU not in x.cards for x in job.machines
     )
     if is_thin:
         return pipelines.make_leanest(job.num_sites, is_tuning=True)

@@ -1,4 +1,4 @@
-"""The settings of a new tuning, and the text of its scheme."""
+"""The settings of a LoRA fine-tuning, and the `.diamond` file that states them."""
 
 import json
 import math
@@ -14,7 +14,7 @@ from diamond.dsl.vocabulary import Rotated
 from diamond.runtime.cli.fine_tuning.model import CONTEXT, BaseModel
 from diamond.runtime.cli.fine_tuning.site_machines import (
     ROWS_PER_SITE,
-    Home,
+    SiteMachine,
     choose_precision,
     format_machines,
     list_cards,
@@ -41,7 +41,7 @@ class Job:
         file: The place of the scheme.
         model: The pretrained model.
         chats: The data.
-        homes: The machines, of which the first has the data.
+        machines: Those of `--site`, of which the first has the data.
         length: The rows, the batch and the epochs.
         quantizes: Whether the frozen weights are rounded to NF4.
         pipeline: The strategy over the sites, if there are several.
@@ -52,7 +52,7 @@ class Job:
     file: Path
     model: BaseModel
     chats: "Conversations"
-    homes: tuple[Home, ...]
+    machines: tuple[SiteMachine, ...]
     length: "Length"
     quantizes: bool = False
     pipeline: str = "auto"
@@ -61,8 +61,8 @@ class Job:
 
     @property
     def num_sites(self) -> int:
-        """The cards of all homes."""
-        return len(list_cards(self.homes))
+        """The cards of all machines."""
+        return len(list_cards(self.machines))
 
     def render(self) -> Source:
         """Returns the scheme."""
@@ -86,10 +86,13 @@ class Job:
             data="; ".join(data),
             lora=self._format_lora(),
             schedule=f"steps = {epochs}\nevaluate = {period}\narchive = {archive}",
-            precision=choose_precision(self.homes),
+            precision=choose_precision(self.machines),
             accumulate=f"accumulate = {length.batch}" if self.num_sites == 1 else "",
             machines=format_machines(
-                self.homes, self.pipeline, first_home_serves=True, codec=self.codec
+                self.machines,
+                self.pipeline,
+                first_machine_serves=True,
+                codec=self.codec,
             ),
         )
 
@@ -109,10 +112,10 @@ class Job:
 
 
 def render_draft(
-    file: Path, model: BaseModel, chats: str, homes: tuple[Home, ...]
+    file: Path, model: BaseModel, chats: str, machines: tuple[SiteMachine, ...]
 ) -> Source:
     """Returns a scheme that leaves its layout to `diamondc plan`."""
-    batch = ROWS_PER_SITE * len(list_cards(homes))
+    batch = ROWS_PER_SITE * len(list_cards(machines))
     return _fill_template(
         file,
         model,
@@ -121,9 +124,9 @@ def render_draft(
         lora=f"rank = {RANK}",
         # Epochs could not be planned without the tokenizer.
         schedule=f"steps = {DRAFT_STEPS}",
-        precision=choose_precision(homes),
+        precision=choose_precision(machines),
         accumulate="accumulate = auto",
-        machines=format_machines(homes, "auto", first_home_serves=False),
+        machines=format_machines(machines, "auto", first_machine_serves=False),
     )
 
 

@@ -1,8 +1,8 @@
-"""Derives the rows, the batch and the epochs of a tuning from its conversations.
+"""Chooses the sequence length, batch size and epochs from the training conversations.
 
-These are rules of thumb. A row holds nearly any conversation whole. Little data gets
-short rows and a small batch, so that the optimizer still takes many steps, and up to
-three epochs.
+These are rules of thumb. A *row*, one sequence of a batch, holds nearly any
+conversation whole. Little data gets short rows and a small batch, so that the optimizer
+still takes many steps, and up to three epochs.
 """
 
 import glob

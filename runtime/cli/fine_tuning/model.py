@@ -1,4 +1,4 @@
-"""Finds the model of `--model`, and makes its small files available to a project.
+"""Reads the size and limits of the pretrained model, without loading its weights.
 
 The model is of a built-in family, already imported, or yet to be imported. Each case
 becomes a `BaseModel`, whose size follows from its config, from its graph, or from the

@@ -1,4 +1,4 @@
-"""Reads the names that people paste into `--model` and `--chats`."""
+"""Parses the paths, Hugging Face names and URLs given as `--model` and `--chats`."""
 
 import os
 import re

@@ -1,8 +1,9 @@
-"""Fills a project's folder with a model's small files, conversations and a scheme.
+"""Writes the folder of a fine-tuning: the model's config, the data and the settings.
 
-Planning reads the first two where the run will. So they are written first, and are
-removed again if no scheme comes of them. A local model without `--chats` gets a
-*draft*, which is a scheme that is not planned yet, and needs no more than a config.
+Planning reads the model's small files and the conversations where the run will. So they
+are written first, and are removed again if no scheme comes of them. A local model
+without `--chats` gets a *draft*, which is a scheme that is not planned yet, and needs
+no more than a config.
 """
 
 import contextlib
@@ -17,7 +18,7 @@ from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.cli.fine_tuning.job import Job, render_draft
 from diamond.runtime.cli.fine_tuning.model import BaseModel, open_model
 from diamond.runtime.cli.fine_tuning.names import quote_path
-from diamond.runtime.cli.fine_tuning.site_machines import CPU, Home, list_cards
+from diamond.runtime.cli.fine_tuning.site_machines import CPU, SiteMachine, list_cards
 from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.new_templates import TEMPLATES
 from diamond.runtime.failures import SetupError, wrap_os_errors
@@ -29,7 +30,7 @@ def write_project(
     file: Path,
     model_name: str,
     chats_file: Path | None,
-    homes: tuple[Home, ...],
+    machines: tuple[SiteMachine, ...],
     progress: Progress,
     *,
     fields: tuple[str, ...] = (),
@@ -54,8 +55,8 @@ def write_project(
             model = open_model(model_name, project, undo, note, has_chats=has_chats)
         name = _place_chats(chats_file, project, undo, note)
         if not (has_chats or model.hub or model.needs_import):
-            _write_scheme(file, render_draft(file, model, name, homes), undo)
-            return _describe_draft(file, model, len(list_cards(homes)))
+            _write_scheme(file, render_draft(file, model, name, machines), undo)
+            return _describe_draft(file, model, len(list_cards(machines)))
         with progress.show_activity("loading the planner"), freeze_imports():
             # These take seconds to import, which a draft is spared.
             import jax
@@ -76,13 +77,13 @@ def write_project(
                 fields=fields,
                 start=earlier.folder if earlier else None,
             )
-            cards = list_cards(homes)
+            cards = list_cards(machines)
             context = length.choose_context(
                 chats, model, len(cards), is_on_cpu=CPU in cards
             )
             rows = length.choose_length(chats, model, context, len(cards), note)
         with progress.show_activity("planning"):
-            job = Job(file, model, chats, homes, rows, adapters=earlier)
+            job = Job(file, model, chats, machines, rows, adapters=earlier)
             fitted = fit.fit_job(job, note)
         _write_scheme(file, fitted.job.render(), undo)
     return summary.describe_fit(fitted, context), summary.list_next_steps(fitted.job)

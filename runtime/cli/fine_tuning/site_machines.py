@@ -1,6 +1,6 @@
-"""Reads the machines of `--site`, and writes their `hardware` block.
+"""Parses each participant's GPUs and bandwidth, and writes the `hardware` block.
 
-A *home* is one machine with its connection. Each of its cards is a site of the run.
+A machine has one connection. Each of its cards (GPUs) is a site of the run.
 """
 
 import re
@@ -35,8 +35,8 @@ _LOOPBACK = Rates(up=2e9, down=2e9, latency=0.001)
 
 
 @dataclass(frozen=True)
-class Home:
-    """A machine.
+class SiteMachine:
+    """A computer that takes part in the run, as one `--site` describes it.
 
     Attributes:
         cards: The `device` of each card as a scheme writes it, or else `CPU`.
@@ -47,34 +47,34 @@ class Home:
     rates: Rates
 
 
-def parse_homes(texts: Sequence[str]) -> tuple[Home, ...]:
+def parse_machines(texts: Sequence[str]) -> tuple[SiteMachine, ...]:
     """Returns the machine of each `--site`, or raises `SetupError`."""
-    homes = tuple(map(_parse_home, texts))
-    cards = set(list_cards(homes))
+    machines = tuple(map(_parse_machine, texts))
+    cards = set(list_cards(machines))
     if CPU in cards and len(cards) > 1:
         raise SetupError(
             "all cards would wait for a site that has only a CPU: leave that site out, "
             f"or write `{CPU}` for every site to try a small model"
         )
-    return homes
+    return machines
 
 
-def list_cards(homes: Iterable[Home]) -> list[str]:
+def list_cards(machines: Iterable[SiteMachine]) -> list[str]:
     """Returns the card of each site."""
-    return [card for home in homes for card in home.cards]
+    return [card for machine in machines for card in machine.cards]
 
 
-def order_homes(homes: Sequence[Home], codec: Rotated) -> list[int]:
-    """Returns the indices of the homes, in the order in which they take the stages."""
-    return choose_order([[_share_link(x)] * len(x.cards) for x in homes], codec)
+def order_machines(machines: Sequence[SiteMachine], codec: Rotated) -> list[int]:
+    """Returns the machines' indices, in the order in which they take the stages."""
+    return choose_order([[_share_link(x)] * len(x.cards) for x in machines], codec)
 
 
-def choose_precision(homes: Iterable[Home]) -> str:
+def choose_precision(machines: Iterable[SiteMachine]) -> str:
     """Returns the `precision` of a scheme. Most CPUs only emulate bf16."""
-    return "fp32" if CPU in list_cards(homes) else "bf16"
+    return "fp32" if CPU in list_cards(machines) else "bf16"
 
 
-def _parse_home(text: str) -> Home:
+def _parse_machine(text: str) -> SiteMachine:
     match = _HOME.fullmatch(text)
     if match is None:
         raise SetupError(f"--site {text!r} describes no site: {_FORM}")
@@ -94,7 +94,7 @@ def _parse_home(text: str) -> Home:
     except SchemeError as error:
         message = next(x.message for x in error.diagnostics if x.severity == "error")
         raise SetupError(f"--site {text!r}: {message}: {_FORM}") from None
-    return Home(cards, find_slowest_rates(scheme.hardware[0]))
+    return SiteMachine(cards, find_slowest_rates(scheme.hardware[0]))
 
 
 def _parse_card(text: str) -> str:
@@ -115,55 +115,59 @@ def _add_unit(figure: str, unit: str) -> str:
 
 
 def format_machines(
-    homes: Sequence[Home],
+    machines: Sequence[SiteMachine],
     strategy: str,
     *,
-    first_home_serves: bool,
+    first_machine_serves: bool,
     codec: Rotated | None = None,
 ) -> str:
     """Returns the blocks `hardware`, `mesh` and `parallelism`, as far as needed.
 
-    Without a `codec`, all messages that the first home relays count as equally large.
+    Without a `codec`, all messages that the first machine relays count as one size.
     """
-    cards = list_cards(homes)
+    cards = list_cards(machines)
     device = cards[0] if len(cards) == 1 else _format_list(cards)
     if CPU in cards:
         device = MEASURED
     if len(cards) == 1:
         return f"hardware {{ device = {device} }}"
-    links = [_share_link(home) for home in homes for _ in home.cards]
+    links = [_share_link(machine) for machine in machines for _ in machine.cards]
     lines = ["hardware {", f"device = {device}"]
-    if len(homes) == 1:
+    if len(machines) == 1:
         links = [_LOOPBACK] * len(cards)
-    elif len(cards) > len(homes):
+    elif len(cards) > len(machines):
         lines.append("# The cards of one machine each have a share of its connection.")
-    if first_home_serves and len(homes) > 1:
-        # What these cards send leaves their home only through the coordinator's link.
-        count = len(homes[0].cards)
-        links[:count] = [homes[0].rates] * count
+    if first_machine_serves and len(machines) > 1:
+        # What these cards send leaves their machine only by the coordinator's link.
+        count = len(machines[0].cards)
+        links[:count] = [machines[0].rates] * count
     up = _format_figures(_format_rate(link.up) for link in links)
     down = _format_figures(_format_rate(link.down) for link in links)
     latency = _format_figures(f"{1000 * link.latency:g} ms" for link in links)
     lines.append(f"link site = {up}, {latency}, down = {down}")
-    if first_home_serves and len(homes) > 1:
-        lines += _format_coordinator(homes[0], len(cards), codec or Rotated())
+    if first_machine_serves and len(machines) > 1:
+        lines += _format_coordinator(machines[0], len(cards), codec or Rotated())
     mesh = f"mesh {{ site = {len(cards)} }}"
     return "\n".join([*lines, "}\n", mesh, f"parallelism {{ {strategy} over site }}"])
 
 
-def _share_link(home: Home) -> Rates:
-    count = len(home.cards)
-    return home.rates._replace(up=home.rates.up / count, down=home.rates.down / count)
+def _share_link(machine: SiteMachine) -> Rates:
+    count = len(machine.cards)
+    return machine.rates._replace(
+        up=machine.rates.up / count, down=machine.rates.down / count
+    )
 
 
-def _format_coordinator(home: Home, num_sites: int, codec: Rotated) -> list[str]:
-    """Returns the lines on the link of a coordinator at the first stages' home."""
+def _format_coordinator(
+    machine: SiteMachine, num_sites: int, codec: Rotated
+) -> list[str]:
+    """Returns the lines on the link of a coordinator at the first stages' machine."""
     # The cost model charges this link for both messages of a microbatch at each cut.
     loads = list_stage_bits(codec, num_sites)
-    remote = loads[len(home.cards) :]
+    remote = loads[len(machine.cards) :]
     relayed = sum(load.sent for load in loads)
-    up = _format_rate(home.rates.up * relayed / sum(x.received for x in remote))
-    down = _format_rate(home.rates.down * relayed / sum(x.sent for x in remote))
+    up = _format_rate(machine.rates.up * relayed / sum(x.received for x in remote))
+    down = _format_rate(machine.rates.down * relayed / sum(x.sent for x in remote))
     return [
         "# Site 0's machine serves. Its link counts as faster, "
         "since what it relays to or",

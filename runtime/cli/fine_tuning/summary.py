@@ -1,4 +1,4 @@
-"""Tells the user of `diamondc new` what fits, how long it takes, and what to type.
+"""Reports the memory and time that a fine-tuning needs, and the commands to run it.
 
 `describe_fit` words the estimates of `fit.py`. A model that is yet to be imported has
 none, and gets only the size of its weights. `list_next_steps` writes the commands.
@@ -18,7 +18,7 @@ from diamond.runtime.base.targets import BARELY
 from diamond.runtime.cli.fine_tuning.fit import Estimate, Fit, count_weight_bytes
 from diamond.runtime.cli.fine_tuning.job import Job
 from diamond.runtime.cli.fine_tuning.names import quote_path
-from diamond.runtime.cli.fine_tuning.site_machines import CPU, Home, list_cards
+from diamond.runtime.cli.fine_tuning.site_machines import CPU, SiteMachine, list_cards
 from diamond.runtime.cli.own_site import name_site_directory
 from diamond.runtime.extensions.external_models.pretrained.shards import find_hub_shards
 from diamond.runtime.tools.autoconfig.candidates import Candidate
@@ -57,7 +57,7 @@ def _describe_import(job: Job) -> str:
     num_bytes = job.model.import_bytes
     start = f"reads {format_bytes(num_bytes)}"
     if job.model.hub:
-        duration = format_seconds(_time_transfer(num_bytes, job.homes[0].rates.down))
+        duration = format_seconds(_time_transfer(num_bytes, job.machines[0].rates.down))
         start = f"downloads {format_bytes(num_bytes)} in {duration}"
     return f"the import {start}, and computes for many minutes if the model is large"
 
@@ -88,14 +88,14 @@ def _iter_changes(job: Job, wanted_context: int) -> Iterator[str]:
 
 
 def _iter_moves(fit: Fit) -> Iterator[str]:
-    """Yields which home gets which invitation, unless that is the order of `--site`."""
+    """Yields which machine gets which invitation, unless `--site` has that order."""
     if fit.order == sorted(fit.order):
         return
-    yield "a stage in the middle sends both ways, so the homes have changed places:"
+    yield "a stage in the middle sends both ways, so the machines have changed places:"
     sites = itertools.count()
-    for given, home in zip(fit.order, fit.job.homes, strict=True):
-        upload = f"{home.rates.up / 1e6:g} Mbit/s up"
-        for card in home.cards:
+    for given, machine in zip(fit.order, fit.job.machines, strict=True):
+        upload = f"{machine.rates.up / 1e6:g} Mbit/s up"
+        for card in machine.cards:
             yield (
                 f"  site {next(sites)} is the {card.partition('(')[0]} with {upload}, "
                 f"from --site number {given}, counted from 0"
@@ -120,7 +120,7 @@ def _describe_bits(codec: Rotated) -> str:
 
 def _iter_sites(fit: Fit, estimate: Estimate) -> Iterator[str]:
     stages = estimate.candidate.stages
-    for site, card in enumerate(list_cards(fit.job.homes)):
+    for site, card in enumerate(list_cards(fit.job.machines)):
         needed = stages[site].peak_bytes if stages else estimate.candidate.memory
         usable = fit.usable[site]
         line = f"site {site} fits on {card.partition('(')[0]}: "
@@ -138,7 +138,7 @@ def _iter_times(job: Job, estimate: Estimate) -> Iterator[str]:
         yield _describe_bits(job.codec)
     yield f"training takes about {format_seconds(whole.run.seconds)}"
     is_faster = estimate.direct_seconds < _NOTABLE_SHARE * whole.run.seconds
-    if is_faster and len(job.homes) > 1:
+    if is_faster and len(job.machines) > 1:
         direct = format_seconds(estimate.direct_seconds)
         yield f"  or {direct} if the sites reach each other, with `join --listen`"
     if (end := whole.parts.get("end", 0.0)) > _NOTABLE_END * whole.run.seconds:
@@ -149,8 +149,8 @@ def _iter_times(job: Job, estimate: Estimate) -> Iterator[str]:
             "site's lost disk would end the run"
         )
     if sizes := _count_downloads(job, estimate.candidate):
-        pairs = zip(sizes, job.homes, strict=True)
-        seconds = max(_time_transfer(size, home.rates.down) for size, home in pairs)
+        pairs = zip(sizes, job.machines, strict=True)
+        seconds = max(_time_transfer(size, x.rates.down) for size, x in pairs)
         yield (
             f"before that, a machine downloads up to {format_bytes(max(sizes))} of "
             f"weights, in {format_seconds(seconds)}"
@@ -160,27 +160,27 @@ def _iter_times(job: Job, estimate: Estimate) -> Iterator[str]:
                 "  a repository of this model in bitsandbytes' NF4, often named "
                 "*-bnb-4bit, has about a third of those bytes, and works as --model"
             )
-    elif len(job.homes) > 1:
+    elif len(job.machines) > 1:
         size = format_bytes(whole.start_bytes)
         yield f"a site needs a copy of its stage's weights, up to about {size}"
         if job.model.is_imported:
-            seconds = _time_transfer(whole.start_bytes, job.homes[0].rates.up)
+            seconds = _time_transfer(whole.start_bytes, job.machines[0].rates.up)
             yield (
                 f"  each takes {format_seconds(seconds)} of your upload, unless "
                 '`model` has `source = "OWNER/MODEL@COMMIT"`'
             )
-    basis = ", for CPUs like this one" if CPU in list_cards(job.homes) else ""
+    basis = ", for CPUs like this one" if CPU in list_cards(job.machines) else ""
     yield f"these are estimates{basis}, without loading and compiling"
 
 
 def _count_downloads(job: Job, candidate: Candidate) -> list[int]:
-    """Returns the bytes of the whole files that each home needs of the Hub, if any."""
+    """Returns the bytes of the whole files that each machine downloads, if any."""
     if not (shards := find_hub_shards(candidate.scheme, job.file.parent)):
         return []
     parts = (stage.part.paths for stage in candidate.stages)
     return [
-        shards.count_bytes(list(itertools.islice(parts, len(home.cards))))
-        for home in job.homes
+        shards.count_bytes(list(itertools.islice(parts, len(machine.cards))))
+        for machine in job.machines
     ]
 
 
@@ -198,10 +198,10 @@ def list_next_steps(job: Job) -> list[str]:
         return [*lines, f"diamondc run {quote_path(job.file)}"]
     if not find_version("grpcio"):
         lines.append(format_extra_command("sites"))
-    host = "0.0.0.0" if len(job.homes) > 1 else "127.0.0.1"
+    host = "0.0.0.0" if len(job.machines) > 1 else "127.0.0.1"
     serve = f"diamondc serve {quote_path(job.file)} --listen {host}:8443 --site 0"
-    lines.append(_select_card(job.homes[0], 0) + serve)
-    if len(job.homes) > 1:
+    lines.append(_select_card(job.machines[0], 0) + serve)
+    if len(job.machines) > 1:
         lines.append(
             "# Behind a router, add --address HOST:8443 as the others dial it."
         )
@@ -210,21 +210,25 @@ def list_next_steps(job: Job) -> list[str]:
 
 def _iter_shared_joins(job: Job) -> Iterator[str]:
     """Yields the `join` of each site that shares its machine with another."""
-    places = [(home, card) for home in job.homes for card in range(len(home.cards))]
-    for site, (home, card) in enumerate(places):
-        if site and len(home.cards) > 1:
+    places = [
+        (machine, card)
+        for machine in job.machines
+        for card in range(len(machine.cards))
+    ]
+    for site, (machine, card) in enumerate(places):
+        if site and len(machine.cards) > 1:
             yield f"# Site {site} shares its machine, and so joins with:"
             run = Path("runs", job.file.stem)
-            if home is job.homes[0] and len(job.homes) > 1:
+            if machine is job.machines[0] and len(job.machines) > 1:
                 # Many routers do not let a home dial its own public address.
                 yield f"diamondc invite {run} --site {site} --address 127.0.0.1:8443"
             join = f"diamondc join INVITATION --out {name_site_directory(run, site)}"
-            yield _select_card(home, card) + join
+            yield _select_card(machine, card) + join
 
 
-def _select_card(home: Home, card: int) -> str:
+def _select_card(machine: SiteMachine, card: int) -> str:
     """Returns the variables that give a command one card, as `nvidia-smi` counts."""
-    if len(home.cards) == 1 or CPU in home.cards:
+    if len(machine.cards) == 1 or CPU in machine.cards:
         return ""
     # A site that dials its own machine would otherwise expect to share its card.
     return (
