@@ -13,10 +13,7 @@ import jax
 
 from diamond.compiler.backend.compat import dce_jaxpr
 from diamond.compiler.exchange.param_trees import ParamTrees, name_leaves
-from diamond.compiler.exchange.rule_calls import (
-    RuleCalls,
-    describe_difference,
-)
+from diamond.compiler.exchange.rule_calls import RuleCalls, describe_difference
 from diamond.compiler.optimizers.build import check_mask
 from diamond.compiler.passes.analyze_optimizer import AbstractValue, ElementwiseAnalyzer
 from diamond.compiler.passes.check_elementwise import (

@@ -1,10 +1,7 @@
 """Lists what leaves a site under `run` and `launch`, besides its exchanges."""
 
 from diamond.dsl.vocabulary.queries.regime import may_log_norm
-from diamond.dsl.vocabulary.queries.roles import (
-    count_sites,
-    is_masked,
-)
+from diamond.dsl.vocabulary.queries.roles import count_sites, is_masked
 from diamond.runtime.core.training.session import Session
 
 

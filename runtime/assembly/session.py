@@ -11,10 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from diamond.compiler.program.overlap_plan import (
-    can_overlap,
-    has_delayed_means,
-)
+from diamond.compiler.program.overlap_plan import can_overlap, has_delayed_means
 from diamond.compiler.step.batch_tree import Template
 from diamond.dsl.check.pretrained import fill_base
 from diamond.dsl.vocabulary import Policy, Quorum, Scheme
@@ -49,11 +46,7 @@ from diamond.runtime.core.tasks.user_code.user_codec import (
 from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.core.training.options import check_options, count_mesh_devices
 from diamond.runtime.core.training.session import Session
-from diamond.runtime.failures import (
-    InvalidSchemeError,
-    SetupError,
-    wrap_value_errors,
-)
+from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_errors
 
 _USUAL_READING = ReadOptions()
 _NO_OVERLAP_MESSAGE = (

@@ -47,10 +47,7 @@ from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.core.checkpoints.identity import PACKINGS, read_saved_scheme
 from diamond.runtime.core.data.dataset import LogFn, no_log
 from diamond.runtime.core.models import functionalize, make_module_factory
-from diamond.runtime.core.models.adapters import (
-    adapt_model,
-    is_adapter_param,
-)
+from diamond.runtime.core.models.adapters import adapt_model, is_adapter_param
 from diamond.runtime.core.models.frozen_base import pack_base
 from diamond.runtime.core.models.functional import (
     FunctionalModule,
@@ -62,10 +59,7 @@ from diamond.runtime.core.tasks.built_in import count_categories
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from diamond.runtime.core.training.evaluation.evaluations import find_best_step
 from diamond.runtime.core.training.metrics import read_evaluations
-from diamond.runtime.core.training.saving.saved_weights import (
-    find_narrow,
-    open_weights,
-)
+from diamond.runtime.core.training.saving.saved_weights import find_narrow, open_weights
 from diamond.runtime.core.training.saving.start import measures_differently
 from diamond.runtime.devices import resume_precision
 from diamond.runtime.extensions.external_models.front_ends import (

@@ -55,9 +55,7 @@ from diamond.compiler.plan.plan import (
 )
 from diamond.compiler.program.attention import warn_of_slow_attention
 from diamond.compiler.program.footprints import count_shard_bytes
-from diamond.compiler.step.member_step import (
-    select_exchanges,
-)
+from diamond.compiler.step.member_step import select_exchanges
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import (
     KEEPS_PART,

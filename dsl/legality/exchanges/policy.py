@@ -18,9 +18,7 @@ from diamond.dsl.vocabulary.consistency import ByLoss, Local
 from diamond.dsl.vocabulary.phases import DataLength
 from diamond.dsl.vocabulary.plugins import PluginRule
 from diamond.dsl.vocabulary.policy import DEFAULT_ROWS, Policy
-from diamond.dsl.vocabulary.queries.roles import (
-    replicas_agree_after,
-)
+from diamond.dsl.vocabulary.queries.roles import replicas_agree_after
 from diamond.dsl.vocabulary.queries.traits import (
     is_streaming,
     list_moment_periods,

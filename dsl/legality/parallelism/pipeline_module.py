@@ -16,10 +16,7 @@ from diamond.dsl.legality.finding import (
     SchemePath,
     label_size,
 )
-from diamond.dsl.legality.parallelism.pipeline import (
-    check_depth,
-    report_stage_conflict,
-)
+from diamond.dsl.legality.parallelism.pipeline import check_depth, report_stage_conflict
 from diamond.dsl.vocabulary.parallelism import (
     Expert,
     Features,

@@ -27,10 +27,7 @@ import numpy as np
 
 from diamond.compiler.actors.provisional import ProvisionalStates
 from diamond.compiler.actors.stages.cut import find_holders
-from diamond.compiler.actors.stages.delayed import (
-    ExchangeValues,
-    select_sending,
-)
+from diamond.compiler.actors.stages.delayed import ExchangeValues, select_sending
 from diamond.compiler.actors.stages.groups import GroupCalls, waits_for_group
 from diamond.compiler.actors.stages.passes import Sums
 from diamond.compiler.plan.plan import find_due_exchanges

@@ -15,10 +15,7 @@ import jax
 
 from diamond.compiler.actors.stages.cut import cut_model
 from diamond.compiler.actors.stages.estimates import StageEstimate, StageEstimator
-from diamond.compiler.actors.stages.timing import (
-    PipelineTime,
-    count_upload_bytes,
-)
+from diamond.compiler.actors.stages.timing import PipelineTime, count_upload_bytes
 from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.cost.memory import fits_barely
@@ -32,14 +29,9 @@ from diamond.dsl.diagnostics.wording import (
 )
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
-from diamond.dsl.vocabulary.queries.site_hardware import (
-    list_stage_devices,
-)
+from diamond.dsl.vocabulary.queries.site_hardware import list_stage_devices
 from diamond.runtime.assembly.estimates.run import RunEstimate, estimate_run
-from diamond.runtime.assembly.estimates.whole_run import (
-    DataSizes,
-    measure_data,
-)
+from diamond.runtime.assembly.estimates.whole_run import DataSizes, measure_data
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.base import targets
 from diamond.runtime.core.data.explain import describe_data

@@ -3,19 +3,14 @@
 from diamond.compiler.actors.memory import estimate_replica, trains_in_rounds
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.plan import Plan
-from diamond.compiler.program.estimation.estimates import (
-    add_work_on,
-    describe_device,
-)
+from diamond.compiler.program.estimation.estimates import add_work_on, describe_device
 from diamond.compiler.program.estimation.step_estimate import (
     StepEstimate,
     estimate_step,
 )
 from diamond.compiler.program.footprints import HeldOut
 from diamond.compiler.program.peak_memory import Peaks
-from diamond.dsl.vocabulary.queries.roles import (
-    has_private_files,
-)
+from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.base import targets
 from diamond.runtime.core.data.python.user_datasets import count_held_out
 from diamond.runtime.core.training.session import Session

@@ -28,9 +28,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     unset_may_differ,
 )
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.runtime.core.checkpoints.layout import (
-    MESH_FIELD,
-)
+from diamond.runtime.core.checkpoints.layout import MESH_FIELD
 from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.deprecated import update_stored_term
 from diamond.runtime.failures import SetupError

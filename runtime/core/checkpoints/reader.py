@@ -54,9 +54,7 @@ from diamond.runtime.core.checkpoints.mismatches import (
     select_targets,
 )
 from diamond.runtime.core.checkpoints.regions import RegionReader
-from diamond.runtime.failures import (
-    RunError,
-)
+from diamond.runtime.failures import RunError
 
 
 class CheckpointReader:

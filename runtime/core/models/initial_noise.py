@@ -18,9 +18,7 @@ import numpy as np
 from flax import nnx
 from jax.extend.random import threefry2x32_p
 
-from diamond.compiler.parallelism.layers.block_loop import (
-    hide_constants,
-)
+from diamond.compiler.parallelism.layers.block_loop import hide_constants
 from diamond.compiler.step.task import KEEPS_PART
 
 Shape = tuple[int, ...]

@@ -42,10 +42,7 @@ from diamond.runtime.core.models import FunctionalModule
 from diamond.runtime.core.models.factored_logits import FactoredLogits, TargetLogits
 from diamond.runtime.core.models.mixture import apply_with_metrics, prepare_evaluation
 from diamond.runtime.core.tasks.block_use import route_blocks
-from diamond.runtime.core.tasks.losses import (
-    apply_example_weights,
-    make_example_losses,
-)
+from diamond.runtime.core.tasks.losses import apply_example_weights, make_example_losses
 from diamond.runtime.core.tasks.metrics import (
     check_metrics,
     compute_metrics,

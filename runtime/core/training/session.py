@@ -29,10 +29,7 @@ from diamond.compiler.program.estimation.estimates import (
     describe_device,
 )
 from diamond.compiler.program.explanation.explain import explain
-from diamond.compiler.program.overlap_plan import (
-    can_overlap,
-    split_devices,
-)
+from diamond.compiler.program.overlap_plan import can_overlap, split_devices
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import Scheme
@@ -57,10 +54,7 @@ from diamond.runtime.core.tasks.user_code.digests import (
 from diamond.runtime.core.tasks.user_code.own_code import list_own_code
 from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.core.training.options import count_mesh_devices
-from diamond.runtime.failures import (
-    UncertifiedError,
-    wrap_value_errors,
-)
+from diamond.runtime.failures import UncertifiedError, wrap_value_errors
 
 Shapes = Mapping[str, jax.ShapeDtypeStruct]
 

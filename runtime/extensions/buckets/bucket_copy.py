@@ -59,12 +59,7 @@ from diamond.runtime.extensions.buckets.lease import (
 )
 from diamond.runtime.extensions.buckets.publisher import LOST_FILE, Publisher
 from diamond.runtime.extensions.buckets.uploader import CHECKPOINT, Uploader
-from diamond.runtime.failures import (
-    PeerLostError,
-    RunError,
-    SetupError,
-    wrap_os_errors,
-)
+from diamond.runtime.failures import PeerLostError, RunError, SetupError, wrap_os_errors
 
 # A new run refuses a folder that has files but is no run. These files are exempt, since
 # a process that supervises the run may write them before the run begins.

@@ -16,10 +16,7 @@ from diamond.dsl.vocabulary.queries.roles import find_person_column
 from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.core.training.engine import Backend, Wrapper
 from diamond.runtime.core.training.session import Method, Session
-from diamond.runtime.extensions.privacy.budget import (
-    describe_noise,
-    warn_of_delta,
-)
+from diamond.runtime.extensions.privacy.budget import describe_noise, warn_of_delta
 from diamond.runtime.extensions.privacy.promise import (
     TITLE,
     format_promise,

@@ -72,10 +72,7 @@ from diamond.runtime.federation.coordinator.stages.sampling import (
 from diamond.runtime.federation.coordinator.transport import TransportSettings
 from diamond.runtime.federation.copies.fetched import has_copy
 from diamond.runtime.federation.messages import protocol
-from diamond.runtime.federation.network.addresses import (
-    Address,
-    parse_address,
-)
+from diamond.runtime.federation.network.addresses import Address, parse_address
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.server import SiteServer
 from diamond.runtime.federation.spec.inputs import read_tokenizer

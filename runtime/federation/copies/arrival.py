@@ -26,9 +26,7 @@ from diamond.runtime.core.training.saving.restore import (
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies.protocol import OfferCheckpoint
 from diamond.runtime.federation.network.spool import Spool
-from diamond.runtime.federation.stages.saved_arrays import (
-    count_packed_bytes,
-)
+from diamond.runtime.federation.stages.saved_arrays import count_packed_bytes
 from diamond.runtime.federation.stages.spec import NamedLayouts
 from diamond.runtime.federation.state.cuts import Cut
 

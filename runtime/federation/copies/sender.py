@@ -29,9 +29,7 @@ from diamond.runtime.federation.copies.send_window import SendWindow
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.network.certificates import KEYS_FOLDER
 from diamond.runtime.federation.spec.inputs import encode_inputs
-from diamond.runtime.federation.stages.saved_arrays import (
-    SavedArrays,
-)
+from diamond.runtime.federation.stages.saved_arrays import SavedArrays
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import is_recut
 from diamond.runtime.federation.state.site_store import (

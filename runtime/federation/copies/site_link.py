@@ -31,9 +31,7 @@ from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.expectations import shorten_saved
 from diamond.runtime.federation.messages.protocol import refuse, require
 from diamond.runtime.federation.network.spool import Spool
-from diamond.runtime.federation.stages.saved_arrays import (
-    SavedArrays,
-)
+from diamond.runtime.federation.stages.saved_arrays import SavedArrays
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
 from diamond.runtime.federation.state.results import get_model_step

@@ -17,9 +17,7 @@ from diamond.runtime.federation.copies.interfaces import Gateway
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.expectations import MAX_SAVED_STEPS
 from diamond.runtime.federation.messages.site_connection import SiteConnection
-from diamond.runtime.federation.stages.saved_arrays import (
-    SavedArrays,
-)
+from diamond.runtime.federation.stages.saved_arrays import SavedArrays
 from diamond.runtime.federation.stages.spec import NamedLayouts
 
 # The pieces in flight to a site allow 160 Mbit/s at a round trip of 100 ms. Larger ones

@@ -48,11 +48,7 @@ from typing import Any, NamedTuple, NoReturn
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.legality.finding import LegalityError
 from diamond.runtime.actors.job import DivergedError
-from diamond.runtime.actors.messages import (
-    Array,
-    Message,
-    index_kinds,
-)
+from diamond.runtime.actors.messages import Array, Message, index_kinds
 from diamond.runtime.actors.protocol import (
     End,
     Measured,

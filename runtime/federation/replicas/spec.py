@@ -47,11 +47,7 @@ from diamond.runtime.extensions.privacy.metrics import list_noisy_sums
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.replicas.link_bytes import estimate_link_bytes
 from diamond.runtime.federation.replicas.pieces import Pieces
-from diamond.runtime.federation.spec.run_spec import (
-    RunSpec,
-    count_bytes,
-    sketch_arrays,
-)
+from diamond.runtime.federation.spec.run_spec import RunSpec, count_bytes, sketch_arrays
 
 
 def plan_replicas(

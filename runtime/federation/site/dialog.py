@@ -23,10 +23,7 @@ from diamond.runtime.federation.disclosure.stages import (
     DIRECT,
     OPTIONAL,
 )
-from diamond.runtime.federation.disclosure.statement import (
-    describe_model,
-    describe_run,
-)
+from diamond.runtime.federation.disclosure.statement import describe_model, describe_run
 from diamond.runtime.federation.disclosure.summary import summarize_stage
 from diamond.runtime.federation.messages.protocol import Offer
 from diamond.runtime.federation.network.peers import Port

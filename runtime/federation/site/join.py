@@ -25,11 +25,7 @@ from diamond.runtime.core.data.place import Place, parse_sizes
 from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.extensions.policy.daily_limit import collect_policies
 from diamond.runtime.extensions.privacy.budget import check_budgets
-from diamond.runtime.failures import (
-    DeviceError,
-    RunError,
-    SetupError,
-)
+from diamond.runtime.failures import DeviceError, RunError, SetupError
 from diamond.runtime.federation.base_model import model_transfer
 from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.protocol import refuse, require

@@ -47,10 +47,7 @@ from diamond.runtime.core.data.sites.summaries import (
     combine_flows,
 )
 from diamond.runtime.core.tasks.built_in import count_categories
-from diamond.runtime.extensions.statistics.columns import (
-    describe_columns,
-    read_columns,
-)
+from diamond.runtime.extensions.statistics.columns import describe_columns, read_columns
 
 
 def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:

@@ -31,10 +31,7 @@ from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import SUMMARY, TrainingStart
 from diamond.runtime.federation.state.cuts import find_blocks
-from diamond.runtime.federation.state.timeline import (
-    MAX_STARTS,
-    Timeline,
-)
+from diamond.runtime.federation.state.timeline import MAX_STARTS, Timeline
 
 SITE_FILE = "site.json"
 MAX_SITE_BYTES = 2**24

@@ -48,9 +48,7 @@ from diamond.runtime.federation.messages.protocol import (
     require,
 )
 from diamond.runtime.federation.state.record import DataChange, FormerSettings, Record
-from diamond.runtime.federation.state.timeline import (
-    Timeline,
-)
+from diamond.runtime.federation.state.timeline import Timeline
 
 BACKUP_FILE = "sites/memo.json"
 SCHEME_FILE = "sites/served.diamond"

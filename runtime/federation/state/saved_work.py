@@ -32,11 +32,7 @@ from diamond.runtime.federation.messages.checkpoint_id import (
     CheckpointId,
     have_histories,
 )
-from diamond.runtime.federation.messages.protocol import (
-    DAMAGED,
-    Inventory,
-    Offer,
-)
+from diamond.runtime.federation.messages.protocol import DAMAGED, Inventory, Offer
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.record import Record
@@ -45,9 +41,7 @@ from diamond.runtime.federation.state.record_backup import (
     encode_for_signature,
     parse_backup,
 )
-from diamond.runtime.federation.state.timeline import (
-    Timeline,
-)
+from diamond.runtime.federation.state.timeline import Timeline
 
 # This has the checkpoints at each site that is ready.
 Holdings = Mapping[int, Sequence[CheckpointId]]

@@ -18,11 +18,7 @@ from diamond.runtime.base.processes.frozen_check import (
     describe_damage,
     record_checksums,
 )
-from diamond.runtime.base.storage.run_layout import (
-    ARCHIVED,
-    MAX_TO_KEEP,
-    STAGE,
-)
+from diamond.runtime.base.storage.run_layout import ARCHIVED, MAX_TO_KEEP, STAGE
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.checkpoints import compatibility, copies
 from diamond.runtime.core.checkpoints.reader import CheckpointReader

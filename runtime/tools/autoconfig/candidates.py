@@ -22,10 +22,7 @@ from diamond.compiler.actors.stages.estimates import StageEstimate
 from diamond.compiler.cost.goodput import can_run_as_actors
 from diamond.compiler.cost.machine import Engine, Machine
 from diamond.compiler.cost.memory import count_peak_bytes, subtract_margin
-from diamond.compiler.cost.money import (
-    RunCost,
-    list_leading_engines,
-)
+from diamond.compiler.cost.money import RunCost, list_leading_engines
 from diamond.compiler.passes import replan
 from diamond.compiler.passes.begin_plan import describe_axis_link, make_mesh_axes
 from diamond.compiler.plan import Exchange, Plan
@@ -48,10 +45,7 @@ from diamond.dsl.vocabulary.queries.site_hardware import (
 from diamond.dsl.vocabulary.queries.traits import list_periods
 from diamond.runtime.assembly.data import open_present_sites
 from diamond.runtime.assembly.estimates.run import RunEstimate, estimate_run
-from diamond.runtime.assembly.estimates.whole_run import (
-    DataSizes,
-    measure_data,
-)
+from diamond.runtime.assembly.estimates.whole_run import DataSizes, measure_data
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.core.data.dataset import LogFn, no_log
 from diamond.runtime.core.data.options import ReadOptions

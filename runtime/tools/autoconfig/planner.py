@@ -17,11 +17,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_seconds, join_words
 from diamond.dsl.holes import check_fillable, find_holes, load_filled, locate_hole
 from diamond.dsl.support import check_support
-from diamond.dsl.vocabulary import (
-    NoCompression,
-    Pipeline,
-    Scheme,
-)
+from diamond.dsl.vocabulary import NoCompression, Pipeline, Scheme
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.stages import find_listed_bits

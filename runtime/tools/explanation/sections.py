@@ -9,17 +9,12 @@ import jax
 from diamond.compiler.actors.wire_format import describe_pushes
 from diamond.compiler.cost.machine import Machine, find_transport, look_up_slowest
 from diamond.compiler.program.attention import describe_attention, list_attention
-from diamond.compiler.program.estimation.estimates import (
-    describe_device,
-)
+from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.compiler.program.estimation.step_estimate import StepEstimate
 from diamond.compiler.program.explanation.explain_runs import describe_times
 from diamond.compiler.program.peak_memory import describe_peaks
 from diamond.dsl.vocabulary import Table
-from diamond.dsl.vocabulary.queries.roles import (
-    find_site_axis,
-    is_masked,
-)
+from diamond.dsl.vocabulary.queries.roles import find_site_axis, is_masked
 from diamond.runtime.assembly.disclosures import list_disclosures
 from diamond.runtime.assembly.estimates.step import estimate_session, judge_estimates
 from diamond.runtime.core.data.explain import (

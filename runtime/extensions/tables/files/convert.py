@@ -34,10 +34,7 @@ from diamond.runtime.extensions.tables.files.dialect import (
     detect_encoding,
     read_text,
 )
-from diamond.runtime.extensions.tables.files.formats import (
-    BlockReader,
-    InMemoryReader,
-)
+from diamond.runtime.extensions.tables.files.formats import BlockReader, InMemoryReader
 from diamond.runtime.extensions.tables.files.measurements import (
     find_measurements,
     parse_measured,

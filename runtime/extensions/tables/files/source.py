@@ -23,10 +23,7 @@ from diamond.dsl.vocabulary.site_data import SiteColumn
 from diamond.runtime.base.storage.caches.rule import Stamp, stamp_sources
 from diamond.runtime.core.data.dataset import LogFn, no_log
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
-from diamond.runtime.core.data.paths import (
-    find_files,
-    stat_file,
-)
+from diamond.runtime.core.data.paths import find_files, stat_file
 from diamond.runtime.core.data.sampling import Integers
 from diamond.runtime.extensions.tables.files import foreign, translation
 from diamond.runtime.extensions.tables.files.cells import (

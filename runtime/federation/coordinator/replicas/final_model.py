@@ -8,9 +8,7 @@ A pipeline's model is collected by `coordinator/stages/final_model.py`.
 
 from diamond.dsl.vocabulary.queries.members import count_witnesses
 from diamond.runtime.actors.rounds.witnesses import take_medians
-from diamond.runtime.base.storage.run_layout import (
-    RunDirectory,
-)
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.checkpoints import leaves
 from diamond.runtime.core.data.sites.doubts import DOUBTS
 from diamond.runtime.federation.coordinator.handover import Handover

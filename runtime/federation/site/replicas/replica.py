@@ -22,9 +22,7 @@ from diamond.runtime.base.storage.masks import mark_masked
 from diamond.runtime.core.data.old_formats import Rules
 from diamond.runtime.extensions.policy import describe_statistics
 from diamond.runtime.extensions.privacy.promise import keeps_evaluations
-from diamond.runtime.failures import (
-    explain_out_of_memory,
-)
+from diamond.runtime.failures import explain_out_of_memory
 from diamond.runtime.federation.disclosure.statement import Preview, list_disclosures
 from diamond.runtime.federation.messages.protocol import QuotaError
 from diamond.runtime.federation.replicas.model_store import ModelStore
@@ -35,10 +33,7 @@ from diamond.runtime.federation.site.replicas import final_model
 from diamond.runtime.federation.site.replicas.duties import SiteDuties
 from diamond.runtime.federation.site.replicas.guard import ReplicaGuard
 from diamond.runtime.federation.site.replicas.links import stack_replica_links
-from diamond.runtime.federation.site.replicas.masking import (
-    DescribingLink,
-    SiteMasks,
-)
+from diamond.runtime.federation.site.replicas.masking import DescribingLink, SiteMasks
 from diamond.runtime.federation.site.replicas.setup import SiteSetup
 from diamond.runtime.federation.site.state import SiteState
 from diamond.runtime.federation.spec.named_device import warn_at_site
