@@ -5,7 +5,6 @@ import functools
 import re
 import subprocess
 import sys
-from collections import defaultdict
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -16,45 +15,36 @@ from diamond.dsl.vocabulary.registry import FAMILIES
 
 ROOT = Path(__file__).parent.parent
 ORDER = ("grammar", "dsl", "compiler", "runtime")
-# The layers of each folder, from the ground up. An entry may import from its own layer
-# and from those before it.
+# The entries of each folder, from the ground up: one may import only those before it.
 LAYERS = {
-    "dsl": (
-        "records deprecated diagnostics",
-        "vocabulary needs support_table support",
-        "syntax legality presets check",
-        "emit plugins cite override_paths overrides domains load holes",
-    ),
-    "compiler": (
-        "backend deprecated",
-        "plan",
-        "exchange",
-        "parallelism optimizers transformation",
-        "step",
-        "passes cost",
-        "program",
-        "actors",
-    ),
-    "runtime": (
-        "base deprecated failures devices",
-        "core",
-        "extensions",
-        "assembly inference",
-        "actors",
-        "federation",
-        "tools",
-        "cli",
-    ),
-    "runtime/federation": (
-        "network",
-        "messages spec state base_model",
-        "replicas stages generation disclosure copies decoding",
-        "site",
-        "coordinator",
-    ),
+    "dsl": """
+        records deprecated diagnostics vocabulary needs support_table support syntax
+        legality check emit plugins cite override_paths overrides domains load holes
+    """,
+    "compiler": """
+        backend deprecated plan exchange parallelism optimizers transformation
+        step step/offload passes cost program actors
+    """,
+    "runtime": """
+        deprecated failures base/system base/storage base/console devices base/targets
+            base/processes base/run_storage base/weights base/supervisor
+        core/data core/models core/reference core/tasks core/checkpoints core/training
+        extensions/buckets extensions/external_models extensions/tables
+            extensions/statistics extensions/policy extensions/privacy
+        assembly inference actors federation
+        tools/comparison tools/monitoring tools/explanation tools/autoconfig
+            tools/doctor tools/sweeps tools/reports tools/editor
+        cli
+    """,
+    "runtime/federation": """
+        network messages spec state base_model replicas stages generation disclosure
+        copies decoding site coordinator
+    """,
+    "compiler/backend": """
+        device_grid cores processor row_products convolutions compat fused_update
+        collector random_bits
+    """,
 }
-# The packages in these folders have no stated order, but must not form a circle.
-GROUPS = ("compiler/backend", "runtime/core", "runtime/extensions", "runtime/tools")
 HEAVY = {"jax", "jaxlib", "numpy", "flax", "optax", "orbax", "rich", "sklearn"}
 
 
@@ -74,6 +64,7 @@ def imports_of(path):
             yield node.module
 
 
+@functools.cache
 def modules_of(path):
     """Returns the modules of ours that a file imports, by name or out of a folder."""
     found = set()
@@ -103,42 +94,30 @@ def test_no_arrow_points_back(name):
         assert not strange, path
 
 
-def map_entries(*folders):
-    """Returns the entries of some folders, each with the others that it imports."""
-
-    def name_entry(module):
-        path = module.removeprefix("diamond.").replace(".", "/")
-        inside = (x for x in folders if f"{path}/".startswith(f"{x}/") and path != x)
-        folder = max(inside, key=len, default=None)
-        return folder and path.removeprefix(f"{folder}/").partition("/")[0]
-
-    graph = defaultdict(set)
-    for path in (path for folder in folders for path in (ROOT / folder).rglob("*.py")):
-        if entry := name_entry(_module_of(path)):
-            graph[entry] |= set(map(name_entry, modules_of(path))) - {entry, None}
-    return graph
+def find_entry(module, folder):
+    """Returns the entry of `LAYERS` that has a module, or None outside the folder."""
+    path = module.removeprefix("diamond.").replace(".", "/")
+    if not path.startswith(f"{folder}/"):
+        return None
+    parts = path.removeprefix(f"{folder}/").split("/")
+    inner = "/".join(parts[:2])
+    return inner if inner in LAYERS[folder].split() else parts[0]
 
 
 @pytest.mark.parametrize("folder", LAYERS)
 def test_no_arrow_points_back_inside_a_folder(folder):
-    levels = {x: i for i, row in enumerate(LAYERS[folder]) for x in row.split()}
-    graph = map_entries(folder)
-    # The presets are written in the language.
-    assert graph.keys() == levels.keys() - {"presets"}
-    for entry, imported in graph.items():
-        assert not {x for x in imported if levels[x] > levels[entry]}, entry
-
-
-@pytest.mark.parametrize(
-    "folders",
-    # Two modules of the runtime's lowest layer stand outside its folder.
-    [*([x] for x in (*LAYERS, *GROUPS) if x != "runtime"), ["runtime", "runtime/base"]],
-    ids=lambda folders: folders[-1],
-)
-def test_no_packages_import_each_other_in_a_circle(folders):
-    graph = map_entries(*folders)
-    assert any(graph.values())
-    tuple(TopologicalSorter(graph).static_order())
+    order, found = LAYERS[folder].split(), set()
+    for path in (ROOT / folder).rglob("*.py"):
+        entry = find_entry(_module_of(path), folder)
+        imported = {find_entry(x, folder) for x in modules_of(path)} - {None}
+        # A folder that only gathers a layer has nothing but its docstring.
+        if path.name == "__init__.py" and entry not in order:
+            assert entry is None or not imported, path
+            continue
+        found.add(entry)
+        assert entry in order, f"{path} has no place in the layers"
+        assert imported <= {*order[: order.index(entry) + 1]}, path
+    assert found == set(order)
 
 
 def test_no_files_import_each_other_in_a_circle():
@@ -159,7 +138,8 @@ def _module_of(path):
 
 
 def test_the_actors_name_no_extension():
-    assert "extensions" not in map_entries("runtime")["actors"]
+    for path in (ROOT / "runtime" / "actors").rglob("*.py"):
+        assert not [x for x in modules_of(path) if ".extensions." in x], path
 
 
 def test_the_digits_train_without_any_extension(tmp_path):
@@ -199,8 +179,9 @@ def test_only_one_file_names_the_private_modules_of_jax():
 
 def test_only_one_function_adds_up_a_whole_run():
     files = (ROOT / "runtime").rglob("*.py")
-    found = {path.name for path in files if "price_whole_run(" in path.read_text()}
-    assert found == {"whole_run.py", "run.py"}
+    found = {path for path in files if "price_whole_run(" in path.read_text()}
+    folder = ROOT / "runtime/assembly/estimates"
+    assert found == {folder / "whole_run.py", folder / "run.py"}
 
 
 def test_a_warning_has_a_level_and_not_only_a_word():

@@ -33,13 +33,14 @@ TERM = Table(files="*.parquet", target="y", batch=1024)
 STEP = 0.01  # seconds
 # Stays alive between measurements, so that they leave out the imports.
 WORKER = """
-import pathlib, sys, time
+import sys, time
 from diamond.dsl.vocabulary import MeanSquaredError, Table
 from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.core.data.options import ReadOptions
 for line in sys.stdin:
     start = time.process_time()
     table = Table(line.strip(), "y", 1024, categories=("c",), scale="standard")
-    data = open_data(table, pathlib.Path(), loss=MeanSquaredError())
+    data = open_data(table, ReadOptions(loss=MeanSquaredError()))
     for step in range(200):
         data.batch_at(step)
     print(time.process_time() - start, flush=True)

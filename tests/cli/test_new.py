@@ -358,6 +358,7 @@ def test_another_family_is_led_through_its_import(call, download, folder):
     write_config(download, model_type="gemma4")
     code, _, err = new_for_sites(call, "p", download)
     assert code == 2 and "has no weights to import" in err
+    assert "`model_type = gemma4` is not supported" in err and "next steps" not in err
     write_chat_model(Path(download), model_type="gemma4")
     code, out, err = new_for_sites(call, "p", download)
     assert code == 0, err

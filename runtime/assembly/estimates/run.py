@@ -1,7 +1,7 @@
 """Estimates a run: how long it takes, what it costs, and what sets its pace.
 
-Every command that predicts a run calls `estimate_run`. That is arithmetic on traces
-which the caller has made, so the planner can ask it of hundreds of candidates.
+`explain`, `plan`, `new` and a site's consent all call `estimate_run`. It is arithmetic
+on traces that the caller has made, so the planner can ask it of hundreds of candidates.
 """
 
 import math

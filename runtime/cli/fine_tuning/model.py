@@ -116,9 +116,10 @@ def open_model(
             return _describe_import(path, project)
         try:
             model = Transformer(**read_settings(path))
-        except UnsupportedModelError:
+        except UnsupportedModelError as error:
+            imported = _describe_download(path, project, hub, num_bytes, str(error))
             note("this model has to be imported first, as the next steps show")
-            return _describe_download(path, project, hub, num_bytes)
+            return imported
         sizes = (len(x.hf_names) * math.prod(x.hf_shape) for x in map_params(model))
         place = _link_folder if hub or has_chats else _copy_config
         return BaseModel(
@@ -183,9 +184,9 @@ def _locate_import(folder: Path, project: Path) -> str:
 
 
 def _describe_download(
-    path: Path, project: Path, hub: HubModel | None, num_bytes: int
+    path: Path, project: Path, hub: HubModel | None, num_bytes: int, reason: str
 ) -> BaseModel:
-    """Describes a model that has yet to be imported, by the size of its weights."""
+    """Describes a model that must be imported for a `reason`, by its weights' size."""
     config = read_config(path)
     classes = config.get("architectures") or _GENERATORS
     is_causal = any(str(name).endswith(_GENERATORS) for name in classes)
@@ -194,7 +195,7 @@ def _describe_download(
     if not num_bytes:
         raise ValueError(
             f"{path} has no weights to import: download them, or give the model's name "
-            "on the Hub"
+            f"on the Hub\nit has to be imported, since {reason}"
         )
     stored = find_format(config)
     is_wide = "float32" in (config.get("dtype"), config.get("torch_dtype"))
