@@ -11,6 +11,7 @@ from diamond.compiler.cost.compute import (
     estimate_compute_seconds,
     estimate_update_seconds,
 )
+from diamond.compiler.cost.host_copies import estimate_waits
 from diamond.compiler.cost.machine import ENGINES, Engine, Machine, uses_gloo
 from diamond.compiler.cost.overlap import (
     arrives_after_update,
@@ -19,7 +20,6 @@ from diamond.compiler.cost.overlap import (
     estimate_zero_overlap,
     is_overlapped,
 )
-from diamond.compiler.cost.transfers import estimate_waits
 from diamond.compiler.plan import Plan
 
 

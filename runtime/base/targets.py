@@ -68,12 +68,15 @@ _COMPILERS = {
 }
 
 
-def describe_devices(name: Device, num_devices: int) -> list[jax.Device]:
+def describe_devices(
+    name: Device, num_devices: int, mesh_size: int | None = None
+) -> list[jax.Device]:
     """Returns devices to compile for, which hold no arrays and run nothing.
 
     Args:
         name: An accelerator.
-        num_devices: Size of the mesh.
+        num_devices: The number of devices to return.
+        mesh_size: The size of the scheme's mesh if it has more, for an error's advice.
 
     Raises:
         SetupError: If the device's compiler is not installed, or does not start.
@@ -85,7 +88,8 @@ def describe_devices(name: Device, num_devices: int) -> list[jax.Device]:
     if not any(map(importlib.util.find_spec, modules)):
         raise SetupError(
             f"compiling for `{name}` needs XLA's {platform.upper()} compiler: install "
-            f"it with {install}, or compile for the CPU with --devices {num_devices}"
+            f"it with {install}, or compile for the CPU with --devices "
+            f"{mesh_size or num_devices}"
         )
     jax.devices()  # This loads the plugins.
     describe = _describe_gpus if platform == "gpu" else _describe_tpus

@@ -21,6 +21,8 @@ from diamond.runtime.assembly.estimates.calibration import find_machine
 from diamond.runtime.assembly.estimates.stages import report_stages
 from diamond.runtime.assembly.estimates.whole_run import DataSizes, price_whole_run
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.base import targets
+from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.site.dry_run import _plan_alone
 from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.saved_arrays import SavedArrays
@@ -76,6 +78,12 @@ def answer(links, **data):
     scheme, _ = load_text(STAGES % links)
     hosted = find_hosted_pipeline(replace(scheme, data=replace(scheme.data, **data)))
     return replace(trace(), hosted=hosted, data=DataSizes(100)).estimate
+
+
+def test_without_a_compiler_the_advice_counts_the_devices_of_all_stages(monkeypatch):
+    monkeypatch.setitem(targets._COMPILERS, "gpu", ("cuda-compiler", ["absent"]))
+    with pytest.raises(SetupError, match=r"--devices 3$"):
+        report_stages(trace().hosted, Path(), None, compiles=True)
 
 
 def test_the_slowest_link_times_the_evaluations_and_the_end_of_stages():

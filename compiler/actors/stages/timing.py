@@ -26,11 +26,11 @@ from diamond.compiler.cost.compute import (
     estimate_compute_seconds,
     estimate_update_seconds,
 )
+from diamond.compiler.cost.host_copies import find_host_bandwidth
 from diamond.compiler.cost.machine import Machine, look_up_machine
 from diamond.compiler.cost.overlap import is_overlapped
 from diamond.compiler.cost.stages import StageTimes, Transfer, simulate_step
 from diamond.compiler.cost.step_time import StepTime, estimate_step_time
-from diamond.compiler.cost.transfers import find_host_bandwidth
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.plan import Exchange, Plan
 from diamond.compiler.plan.transports import FRAME_RATIO

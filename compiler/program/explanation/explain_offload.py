@@ -4,12 +4,12 @@ The sections show how many bytes a step copies between host and device, and how 
 device waits for those copies.
 """
 
-from diamond.compiler.cost.machine import Machine
-from diamond.compiler.cost.transfers import (
+from diamond.compiler.cost.host_copies import (
     count_transfers,
     estimate_waits,
     find_host_bandwidth,
 )
+from diamond.compiler.cost.machine import Machine
 from diamond.compiler.plan import Plan
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_table
 

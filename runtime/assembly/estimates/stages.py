@@ -246,7 +246,8 @@ def report_stages(
     devices: Sequence[jax.Device] = ()
     if compiles and name is not None:
         num_devices = hosted.num_replicas * hosted.num_host_devices
-        devices = targets.describe_devices(name, num_devices)
+        mesh_size = num_devices * hosted.axis.size
+        devices = targets.describe_devices(name, num_devices, mesh_size)
     with wrap_value_errors():
         parts = cut_model(hosted, task, shapes)
         estimator = StageEstimator(task, shapes, describe_device(name), devices=devices)

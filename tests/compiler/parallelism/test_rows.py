@@ -11,8 +11,8 @@ import pytest
 from flax import nnx
 
 import diamond
+from diamond.compiler.cost.host_copies import count_transfers
 from diamond.compiler.cost.memory import count_peak_bytes
-from diamond.compiler.cost.transfers import count_transfers
 from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program import row_executables

@@ -8,8 +8,8 @@ import jax
 import numpy as np
 import pytest
 
+from diamond.compiler.cost.host_copies import count_transfers
 from diamond.compiler.cost.memory import count_peak_bytes
-from diamond.compiler.cost.transfers import count_transfers
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program

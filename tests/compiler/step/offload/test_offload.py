@@ -12,10 +12,10 @@ import numpy as np
 import optax
 import pytest
 
+from diamond.compiler.cost.host_copies import count_transfers, estimate_waits
 from diamond.compiler.cost.machine import look_up_machine
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.cost.step_time import estimate_step_time
-from diamond.compiler.cost.transfers import count_transfers, estimate_waits
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Work
