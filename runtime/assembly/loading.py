@@ -52,14 +52,14 @@ from diamond.runtime.failures import (
 )
 
 
-def read_rules(run_dir: Path | None, peers: Peers) -> Rules:
+def read_rules(run_dir: Path | None, peers: Peers, default: Rules = CURRENT) -> Rules:
     """Returns the rules for reading the data of the run in `run_dir`.
 
     If an earlier release began that run, they say how that release read data. A new run
-    gets the current rules.
+    gets the current rules, and without a directory the result is `default`.
     """
     if run_dir is None:
-        return CURRENT
+        return default
     peers.run_on_first(find_run_storage(run_dir).refresh)
     rules = find_rules(peers.run_on_first(RunDirectory(run_dir).find_old_format))
     # A private run's checkpoints may all be newer than the run, or it may have none

@@ -135,7 +135,7 @@ def open_session(
         if not reading.may_lack_shards:
             needs_weights = not reading.lacks_weights
             pretrained.fetch_pretrained(scheme, root, note, needs_weights=needs_weights)
-    rules = loading.read_rules(run_dir, peers) if run_dir else reading.rules
+    rules = loading.read_rules(run_dir, peers, reading.rules)
     options = replace(reading, root=root, log=note, rules=rules)
     scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
     place = None
