@@ -170,7 +170,7 @@ class GraphCall:
                 first = graphs.index(graph)
                 subgraph, carried = subgraphs[first], chain.carried[first]
                 # Blocks of the other kind never get here, but need an entry each.
-                alike = [x if x.graph is graph else subgraph for x in subgraphs]
+                alike = [one if one.graph is graph else subgraph for one in subgraphs]
                 # Blocks may differ in their further inputs. For example, some attend
                 # within a window, and get another mask than the rest.
                 inputs = {
@@ -189,7 +189,7 @@ class GraphCall:
             self._update(layer, updates)
             return list(outputs)
 
-        layers = [find_attribute(self._module, x.block) for x in subgraphs]
+        layers = [find_attribute(self._module, each.block) for each in subgraphs]
         x = [self._read(subgraphs[0].reads[at]) for at in chain.carried[0]]
         # Without `remat`, a loop would save the activations of both kinds for each
         # block.
