@@ -152,7 +152,8 @@ def estimate_run(
         engine: The only engine to price, or None for each that suits the machine.
         is_direct: Whether the messages between those stages bypass the coordinator.
     """
-    hosted, time = find_hosted_pipeline(scheme) if stages else None, None
+    hosted = find_hosted_pipeline(scheme) if stages else None
+    time = None
     if hosted:
         hosted = hosted._replace(is_direct=is_direct)
         time = estimate_pipeline_time(hosted, stages, machine)

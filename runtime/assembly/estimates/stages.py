@@ -15,7 +15,11 @@ import jax
 
 from diamond.compiler.actors.stages.cut import cut_model
 from diamond.compiler.actors.stages.estimates import StageEstimate, StageEstimator
-from diamond.compiler.actors.stages.timing import PipelineTime, count_upload_bytes
+from diamond.compiler.actors.stages.timing import (
+    PipelineTime,
+    count_upload_bytes,
+    estimate_pipeline_time,
+)
 from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.cost.memory import fits_barely
@@ -64,7 +68,10 @@ class StageReport:
     @cached_property
     def estimate(self) -> RunEstimate | None:
         """The whole run with relayed messages, if the scheme names a `device`."""
-        return self._estimate(is_direct=False)
+        if self.machine is None:
+            return None
+        scheme, plan = self.hosted.scheme, self.stages[0].plan
+        return estimate_run(scheme, plan, self.machine, self.data, stages=self.stages)
 
     @property
     def time(self) -> PipelineTime | None:
@@ -113,7 +120,7 @@ class StageReport:
             "batch_bytes": self.data.batch_bytes,
             "step_seconds": self.time and self.time.step.seconds,
             "fast_link_seconds": self.time and self.time.step.compute,
-            "direct_step_seconds": self._time_direct(),
+            "direct_step_seconds": self.machine and self._time_direct(self.machine),
         }
 
     def describe(self, has_verdicts: bool = True) -> str:
@@ -174,26 +181,13 @@ class StageReport:
         own = sum(item.bytes for item in stage.plan.memory if item.is_on_host)
         return own * self.hosted.num_host_devices
 
-    def _estimate(self, *, is_direct: bool) -> RunEstimate | None:
-        if self.machine is None:
-            return None
-        scheme, plan = self.hosted.scheme, self.stages[0].plan
-        return estimate_run(
-            scheme,
-            plan,
-            self.machine,
-            self.data,
-            stages=self.stages,
-            is_direct=is_direct,
-        )
-
-    def _time_direct(self) -> float | None:
+    def _time_direct(self, machine: Machine) -> float:
         """Returns the seconds of a step whose stages send straight to each other."""
-        direct = self._estimate(is_direct=True)
-        return direct.runs[0].run.step.seconds if direct else None
+        direct = self.hosted._replace(is_direct=True)
+        return estimate_pipeline_time(direct, self.stages, machine).step.seconds
 
     def _describe_time(self) -> list[str]:
-        if self.time is None or (direct_seconds := self._time_direct()) is None:
+        if self.time is None or self.machine is None:
             return []
         step = self.time.step
         ratio = f"{step.seconds / step.compute:.2f} times that on fast links"
@@ -204,7 +198,7 @@ class StageReport:
         for name, seconds in step.exposed.items():
             rows.append([f"  waiting for {name}", format_seconds(max(seconds, 0)), ""])
         notes = ["these figures assume that the coordinator relays every message"]
-        direct = format_seconds(direct_seconds)
+        direct = format_seconds(self._time_direct(self.machine))
         if direct != format_seconds(step.seconds):
             notes.append(f"{DIRECT_ROUTES}, a step takes {direct}")
         return [*format_table(rows), *notes]

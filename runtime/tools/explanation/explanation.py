@@ -70,7 +70,6 @@ class ReplicaReport:
         step: The estimate of a step.
         certificate: The comparison of the compiled program with the plan, if any.
         compiled: The memory of the mesh engine's programs, if they were compiled.
-        is_for_target: Whether they were compiled for the scheme's accelerator.
     """
 
     session: Session
@@ -79,7 +78,11 @@ class ReplicaReport:
     step: StepEstimate
     certificate: Certificate | None
     compiled: Peaks
-    is_for_target: bool
+
+    @property
+    def is_for_target(self) -> bool:
+        """Whether the programs were compiled for the scheme's accelerator."""
+        return self.certificate is not None and self.session.engine is None
 
     @property
     def estimate(self) -> RunEstimate | None:
@@ -261,13 +264,8 @@ def explain_scheme(
         # This raises the error that `run` would, if the traffic violates a policy.
         evaluates = count_held_out(session.data) > 0
         enforce_policies(session.scheme, session.plan, policies, evaluates=evaluates)
-        replica = _report_replica(
-            session,
-            machine,
-            "mesh" if stages_lead else engine,
-            certifies=certifies,
-            is_for_target=is_for_target,
-        )
+        engine = "mesh" if stages_lead else engine
+        replica = _report_replica(session, machine, engine, certifies=certifies)
     return Explanation(replica, stages, stages_lead)
 
 
@@ -277,7 +275,6 @@ def _report_replica(
     engine: Engine | None,
     *,
     certifies: bool,
-    is_for_target: bool,
 ) -> ReplicaReport:
     compiled, certificate = {}, None
     if certifies:
@@ -286,6 +283,4 @@ def _report_replica(
     plan, peaks = estimate_session(session, machine)
     engine = engines.find_engine(session.scheme, plan, machine, engine)
     step = StepEstimate(plan, adapt_peaks(session, peaks, engine))
-    return ReplicaReport(
-        session, machine, engine, step, certificate, compiled, is_for_target
-    )
+    return ReplicaReport(session, machine, engine, step, certificate, compiled)
