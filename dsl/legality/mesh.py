@@ -21,7 +21,8 @@ from diamond.dsl.vocabulary.parallelism import Ensemble, Population
 from diamond.dsl.vocabulary.phases import Auto
 from diamond.dsl.vocabulary.queries import site_hardware
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.dsl.vocabulary.registry import FAMILIES
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.registry import FAMILIES, term_name
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS, Scheme
 
 _MEMBERS = {Ensemble: "members of an ensemble", Population: "members of a population"}
@@ -88,6 +89,25 @@ def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
                 ("parallelism", parallel.axis),
                 help="split it into two axes of `mesh`, one for each role",
                 labels=((("replicas", parallel.axis), "replicas declared here"),),
+            )
+
+
+def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
+    """Checks that no strategy is used over two axes."""
+    first_axes: dict[str, str] = {}
+    for axis, strategy in iter_strategies(scheme, object):
+        name = term_name(strategy)
+        first_axis = first_axes.setdefault(name, axis.name)
+        if first_axis != axis.name:
+            yield Finding(
+                "D090",
+                f"`{name}` is used over two axes, `{first_axis}` and `{axis.name}`",
+                ("parallelism", axis.name),
+                expected=f"`{name}` over one axis",
+                help="merge the two axes in `mesh`, or use a different strategy for "
+                "one of them",
+                labels=((("parallelism", first_axis), "first used here"),),
+                is_unbuilt=True,
             )
 
 

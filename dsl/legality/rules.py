@@ -169,7 +169,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     consistency.check_run_end,
     consistency.check_local_every_step,
     adaptive_period.check_adaptive_period,
-    sharding.check_repeated_strategies,
+    mesh.check_repeated_strategies,
     sharding.check_shards_outside_replicas,
     sharding.check_supported_models,
     sharding.check_tensor_divisibility,

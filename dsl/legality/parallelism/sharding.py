@@ -39,25 +39,6 @@ from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
 
 
-def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that no strategy is used over two axes."""
-    first_axes: dict[str, str] = {}
-    for axis, strategy in iter_strategies(scheme, object):
-        name = term_name(strategy)
-        first_axis = first_axes.setdefault(name, axis.name)
-        if first_axis != axis.name:
-            yield Finding(
-                "D090",
-                f"`{name}` is used over two axes, `{first_axis}` and `{axis.name}`",
-                ("parallelism", axis.name),
-                expected=f"`{name}` over one axis",
-                help="merge the two axes in `mesh`, or use a different strategy for "
-                "one of them",
-                labels=((("parallelism", first_axis), "first used here"),),
-                is_unbuilt=True,
-            )
-
-
 def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
     """Requires all replica axes to precede all sharding axes in the mesh."""
     order = [axis.name for axis in scheme.mesh]
