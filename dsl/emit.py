@@ -9,6 +9,7 @@ that were stored as strings, e.g. in checkpoint metadata.
 from collections.abc import Iterable, Iterator
 from dataclasses import MISSING
 from functools import lru_cache, partial
+from itertools import groupby
 from typing import Any
 
 from diamond.dsl.check.context import Context, Target
@@ -150,14 +151,16 @@ def _build_hardware(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statem
 
 def _build_parallelism(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statement]:
     """Yields the `strategy over axis` statements, followed by the `shard` rules."""
-    for parallel in scheme.parallelism:
-        strategy = build_node(parallel.strategy, with_defaults=with_defaults)
+    has_own = find_own_experts(scheme.model) is not None
+    # A scheme keeps the clauses of `zero` together, so they become one statement.
+    for term, clauses in groupby(scheme.parallelism, lambda clause: clause.strategy):
+        strategy = build_node(term, with_defaults=with_defaults)
         assert isinstance(strategy, tree.Name | tree.Call)
-        term, has_own = parallel.strategy, find_own_experts(scheme.model) is not None
         if has_own and isinstance(term, Expert) and isinstance(strategy, tree.Call):
             arguments = _drop_expert_defaults(strategy.arguments, term)
             strategy = tree.Call(strategy.name, tuple(arguments))
-        yield tree.StrategySetting(strategy, tree.Name(parallel.axis))
+        axis, *more_axes = (tree.Name(clause.axis) for clause in clauses)
+        yield tree.StrategySetting(strategy, axis, more_axes=tuple(more_axes))
     for rule in scheme.shards:
         dims = tuple(tree.Name(dim) for dim in rule.dims)
         yield tree.ShardRule(tree.String(rule.pattern), dims)

@@ -45,7 +45,8 @@ from diamond.dsl.vocabulary.vary import Range, shorten_path
 def find_holes(source: Source, overrides: Sequence[str] = ()) -> tuple[Hole, ...]:
     """Returns the holes of a file and its overrides, in the order of the text.
 
-    An `auto` in a constant is one hole, however often the constant is used.
+    An `auto` in a constant is one hole, however often the constant is used. So is one
+    in a `zero` over several axes.
 
     Raises:
         SchemeError: If the text has syntax errors, or an override cannot be applied.
@@ -100,7 +101,8 @@ def _parse_holes(
         # One value has to suit every use.
         kind = hole.kind if use.kind == hole.kind else "other"
         paths = (*hole.shared_paths, use.path)
-        holes[use.span] = replace(hole, kind=kind, shared_paths=paths)
+        domain = hole.domain or use.domain
+        holes[use.span] = replace(hole, kind=kind, shared_paths=paths, domain=domain)
     return parsed, tuple(holes[span] for span in sorted(holes))
 
 

@@ -37,9 +37,16 @@ def get_statement_key(statement: tree.Statement) -> str | None:
     match statement:
         case tree.Setting(name):
             return name.text
-        case tree.LinkSetting(axis) | tree.StrategySetting(_, axis):
+        case tree.LinkSetting(axis):
             return axis.text
     return None
+
+
+def list_statement_keys(statement: tree.Statement) -> list[str | None]:
+    """Like `get_statement_key`, but also for a strategy, whose keys are its axes."""
+    if isinstance(statement, tree.StrategySetting):
+        return [axis.text for axis in statement.axes]
+    return [get_statement_key(statement)]
 
 
 def has_link(file: tree.File, axis: str) -> bool:
@@ -162,7 +169,7 @@ def _find_paths(file: tree.File, name: str) -> list[str]:
     for block in file.blocks:
         form = find_block_form(block.word.text)
         is_keyed_by_axis = form is not None and form.body not in ("settings", "domains")
-        keys = [get_statement_key(statement) for statement in block.statements]
+        keys = [key for node in block.statements for key in list_statement_keys(node)]
         if find_setting_field(block, name) or (is_keyed_by_axis and name in keys):
             paths.append(".".join([*block.path, name]))
     # The settings of `train` can be overridden even if the file omits the block.

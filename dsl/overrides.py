@@ -6,6 +6,7 @@
     replicas.site=diloco                         a preset, in place of that whole block
     mesh.site=4    hardware.site=1 Gbit/s, 5 ms  an axis size, a network link
     parallelism.chip=zero(stage = 2)             a strategy, or `replicas` for none
+    parallelism.chip.stage=2                     an argument, for all axes of a `zero`
     vary.model.width=64 .. 512                   a line of `vary`
     rate=0.1                                     a `let` constant
     data.files=corpus/*.txt                      a string, with or without quotes
@@ -34,6 +35,7 @@ from diamond.dsl.override_paths import (
     find_written_argument,
     get_statement_key,
     has_link,
+    list_statement_keys,
     means_link,
     resolve_constant,
     suggest_path,
@@ -48,6 +50,7 @@ from diamond.dsl.vocabulary.queries.block_forms import (
     BlockForm,
     find_block_form,
 )
+from diamond.dsl.vocabulary.queries.roles import may_share_axis
 from diamond.dsl.vocabulary.queries.site_hardware import COORDINATOR
 from diamond.dsl.vocabulary.registry import find_argument
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
@@ -244,7 +247,10 @@ def _set_in_block(
         # Any setting that stayed would take precedence, and silently change the method.
         new_block = replace(block, statements=(tree.Include(preset, preset.span),))
         return replace(file, items=_replace_node(file.items, old_block, new_block))
-    new_block = _set_statement(file, block, form, rest, values)
+    if form.body == "strategies":
+        new_block = _set_strategy(file, block, rest, values[0])
+    else:
+        new_block = _set_statement(file, block, form, rest, values)
     file = replace(file, items=_replace_node(file.items, old_block, new_block))
     is_strategy = form.body == "strategies" and len(rest) == 1
     if is_strategy and isinstance(values[0], tree.Name) and values[0].text == REPLICAS:
@@ -269,6 +275,44 @@ def replace_strategy_by_replicas(file: tree.File, span: Span) -> tree.File:
     return replace(file, items=tuple(items))
 
 
+def _set_strategy(
+    file: tree.File, block: tree.Block, path: Sequence[tree.Name], value: tree.Value
+) -> tree.Block:
+    """Edits the strategy over the axis `path[0]`, or the argument that follows it."""
+    key, *rest = path
+    statements = block.select(tree.StrategySetting)
+    holders = [x for x in statements if key.text in list_statement_keys(x)]
+    if not holders:
+        names = dict.fromkeys(axis.text for x in statements for axis in x.axes)
+        _reject_path(f"the scheme has no strategy over `{key.text}`", key, names)
+    # The two strategies of a shared axis have no argument in common.
+    argument = rest[0].text if rest else ""
+    owners = (x for x in holders if find_argument(x.word, argument, "strategy"))
+    old = next(owners, holders[0])
+    strategy = _set_in_value(file, old.strategy, rest, value, "strategy")
+    if not isinstance(strategy, tree.Name | tree.Call | tree.Auto):
+        _reject_path("a strategy must be a name or a call", key)
+    word = replace(old, strategy=strategy).word
+    if same := next((x for x in holders if x.word == word), None):
+        new = replace(same, strategy=strategy)
+        return replace(block, statements=_replace_node(block.statements, same, new))
+    # Another strategy takes this axis alone. A `zero` that shares it stays if it can.
+    leaving = [x for x in holders if not may_share_axis([x.word, word])]
+    if len(holders) == 1 or not leaving:
+        leaving = holders
+    edited: list[tree.Statement] = []
+    for node in block.statements:
+        if not (isinstance(node, tree.StrategySetting) and node in leaving):
+            edited.append(node)
+            continue
+        if others := [axis for axis in node.axes if axis.text != key.text]:
+            edited.append(replace(node, axis=others[0], more_axes=tuple(others[1:])))
+        if node is leaving[0]:
+            axis = next(axis for axis in node.axes if axis.text == key.text)
+            edited.append(tree.StrategySetting(strategy, axis, node.span))
+    return replace(block, statements=tuple(edited))
+
+
 def _set_statement(
     file: tree.File,
     block: tree.Block,
@@ -289,11 +333,6 @@ def _set_statement(
     new: tree.Statement
     if isinstance(old, tree.LinkSetting):
         new = _set_in_link(old, rest, values)
-    elif isinstance(old, tree.StrategySetting):
-        strategy = _set_in_value(file, old.strategy, rest, values[0], "strategy")
-        if not isinstance(strategy, tree.Name | tree.Call | tree.Auto):
-            _reject_path("a strategy must be a name or a call", key)
-        new = replace(old, strategy=strategy)
     elif isinstance(old, tree.Setting):
         value = _set_in_value(file, old.value, rest, values[0], family)
         new = replace(old, value=value)
@@ -305,8 +344,8 @@ def _set_statement(
     elif form.body == "links" and not rest and _can_have_link(file, key.text):
         new = tree.LinkSetting(key, values, key.span.to(values[-1].span))
     else:
-        # An override may add a setting or a whole link, but no axis or strategy.
-        nouns = {"axes": "axis", "links": "link", "strategies": "strategy over"}
+        # An override may add a setting or a whole link, but no axis.
+        nouns = {"axes": "axis", "links": "link"}
         message = f"the scheme has no {nouns[form.body]} `{key.text}`"
         _reject_path(message, key, [name for name in statements if name])
     return replace(block, statements=_replace_node(block.statements, old, new))

@@ -20,7 +20,10 @@ from diamond.dsl.check.messages import check_unique
 from diamond.dsl.check.suggestions import suggest_owner
 from diamond.dsl.check.terms import read_arguments, read_term, read_value
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label
+from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, join_words, shorten
+from diamond.dsl.legality.limits import MAX_AXES
+from diamond.dsl.legality.mesh import check_added_strategy
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
 from diamond.dsl.syntax.syntax_errors import UPLOAD_HELP
@@ -267,35 +270,59 @@ def _diagnose_link_spelling(link: tree.LinkSetting) -> Diagnostic | None:
 
 
 def _read_strategies(block: tree.Block, ctx: Context) -> tuple[Parallel, ...]:
-    """Reads the `strategy over axis` statements of `parallelism`."""
+    """Reads the `strategy over axis, axis` statements of `parallelism`."""
     strategies: list[Parallel] = []
+    uses: dict[str, dict[str, Span]] = {}  # Where each axis is named, by strategy.
     for statement in block.select(tree.StrategySetting):
-        axis = statement.axis.text
-        path = ("parallelism", axis)
-        first_span = ctx.spans.setdefault(path, statement.axis.span)
-        # A duplicate is discarded, but errors in its arguments are reported.
-        target = Target("parallelism", axis, path)
-        strategy: Any
-        if isinstance(statement.strategy, tree.Auto):
-            target = replace(target, description=f"the strategy over `{axis}`")
-            field, _ = list_fields(Parallel)
-            strategy = report_auto(statement.strategy.span, field, target, ctx)
-        else:
-            strategy = read_term(statement.strategy, "strategy", target, ctx)
-        if first_span != statement.axis.span:
-            ctx.report(
-                "D041",
-                f"axis `{axis}` has two strategies",
-                statement.axis.span,
-                help="use a separate axis for each strategy",
-                labels=(Label(first_span, "the other strategy"),),
-            )
-        elif strategy is INVALID:
-            ctx.invalid_paths.add(path)
-        else:
-            name = read_name(statement.axis, "an axis", ("parallelism",), ctx)
-            strategies.append(Parallel(strategy, name))
+        # One axis beyond the limit is enough for the legality rules to report it.
+        for axis in statement.axes[: MAX_AXES + 1]:
+            earlier = uses.setdefault(axis.text, {})
+            # A duplicate is discarded, but errors in its arguments are reported.
+            strategy = _read_strategy(statement, axis.text, ctx)
+            if finding := check_added_strategy(axis.text, [*earlier], statement.word):
+                other = earlier.get(statement.word) or [*earlier.values()][-1]
+                caption = (
+                    "first use" if statement.word in earlier else "the other strategy"
+                )
+                label = Label(other, caption)
+                ctx.add(finding.to_diagnostic(labels=(label,)), axis.span)
+                continue
+            earlier[statement.word] = axis.span
+            if strategy is INVALID:
+                ctx.invalid_paths.add(("parallelism", axis.text))
+            else:
+                name = read_name(axis, "an axis", ("parallelism",), ctx)
+                strategies.append(Parallel(strategy, name))
+    for name, spans in uses.items():
+        # These are the paths of `timeline.locate_strategy`.
+        if len(spans) > 1:
+            ctx.spans["parallelism", name, "zero"] = spans.pop("zero")
+        [ctx.spans["parallelism", name]] = spans.values()
     return tuple(strategies)
+
+
+def _read_strategy(statement: tree.StrategySetting, axis: str, ctx: Context) -> Any:
+    """Reads a statement's strategy for one of its axes.
+
+    Like a constant, it is read at each use. Its arguments thus have a path under every
+    axis, while an error or an `auto` among them still counts once.
+    """
+    node, target = (
+        statement.strategy,
+        Target("parallelism", axis, ("parallelism", axis)),
+    )
+    if not isinstance(node, tree.Auto):
+        return read_term(node, "strategy", target, ctx)
+    if statement.more_axes:
+        return ctx.report(
+            "D090",
+            "`auto` chooses the strategy of one axis, not of several",
+            node.span,
+            help="give each axis an `auto` of its own, or write `zero(stage = auto)`",
+        )
+    target = replace(target, description=f"the strategy over `{axis}`")
+    field, _ = list_fields(Parallel)
+    return report_auto(node.span, field, target, ctx)
 
 
 def _read_shard_rules(block: tree.Block, ctx: Context) -> tuple[Shard, ...]:

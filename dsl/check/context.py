@@ -114,7 +114,8 @@ class Hole:
         kind: What is to be chosen. The planner cannot choose an `"other"`.
         axis: The mesh axis of the enclosing `replicas` block or strategy, if any.
         span: The position of the word, which is global: see `load.SourceMap`.
-        shared_paths: The other places that get the same value, through a constant.
+        shared_paths: The other places that get the same value, through a constant or
+            as further axes of `zero`.
         domain: The values that `vary` gives its path, if it does.
     """
 

@@ -28,6 +28,7 @@ SYNONYMS = {
     "float64": "fp64",
     "fp8": "fp8_e4m3",
     "frequency": "every",
+    "fsdp": "zero",
     "half": "fp16",
     "hidden_size": "width",
     "int4": "nf4",

@@ -1,27 +1,38 @@
 """Legality rules for the device mesh, and for terms left to `auto`.
 
 Every mesh axis larger than 1 needs exactly one *role*: it either holds replicas or has
-a parallelism strategy. It may also have a *link*, which declares its network speed.
+a parallelism strategy. Only `zero` may span several axes, and share one with `sequence`
+or `expert`. An axis may also have a *link*, which declares its network speed.
 
 For source files, `dsl.check` reports most of these problems earlier and with more
 precise locations. Schemes built in Python rely on these rules alone.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import product
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import did_you_mean, format_count, join_words
 from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath
-from diamond.dsl.legality.timeline import list_clause_phases
+from diamond.dsl.legality.timeline import (
+    iter_strategies_once,
+    list_clause_phases,
+    locate_strategy,
+)
+from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.hardware import MEASURED
-from diamond.dsl.vocabulary.parallelism import Ensemble, Population
+from diamond.dsl.vocabulary.parallelism import Ensemble, Population, Zero
 from diamond.dsl.vocabulary.phases import Auto
 from diamond.dsl.vocabulary.queries import site_hardware
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
-from diamond.dsl.vocabulary.queries.roles import iter_strategies
+from diamond.dsl.vocabulary.queries.roles import (
+    iter_strategies,
+    list_dividing_clauses,
+    list_zero_axes,
+    may_share_axis,
+)
 from diamond.dsl.vocabulary.registry import FAMILIES, term_name
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS, Scheme
 
@@ -33,14 +44,25 @@ def list_axes_by_block(scheme: Scheme) -> dict[str, list[str]]:
     return {
         "mesh": [axis.name for axis in scheme.mesh],
         "replicas": [replicas.axis for replicas in scheme.replicas],
-        "parallelism": [parallel.axis for parallel in scheme.parallelism],
+        "parallelism": [parallel.axis for parallel in list_dividing_clauses(scheme)],
         "hardware": [link.axis for link in scheme.hardware],
     }
 
 
 def check_duplicate_axes(scheme: Scheme) -> Iterator[Finding]:
     """Rejects an axis that appears twice in the same type of block."""
+    strategies: dict[str, list[str]] = {}
+    for parallel in scheme.parallelism:
+        is_open = isinstance(parallel.strategy, Auto)
+        word = "auto" if is_open else term_name(parallel.strategy)
+        earlier = strategies.setdefault(parallel.axis, [])
+        if finding := check_added_strategy(parallel.axis, earlier, word):
+            yield finding
+        else:
+            earlier.append(word)
     for block, names in list_axes_by_block(scheme).items():
+        if block == "parallelism":
+            continue
         duplicates = [name for name, count in Counter(names).items() if count > 1]
         for name in duplicates:
             yield Finding(
@@ -49,6 +71,22 @@ def check_duplicate_axes(scheme: Scheme) -> Iterator[Finding]:
                 (block, name),
                 help="remove one of the declarations",
             )
+
+
+def check_added_strategy(
+    axis: str, earlier: Sequence[str], name: str
+) -> Finding | None:
+    """Rejects the strategy `name` unless it fits beside an axis's earlier ones."""
+    if not earlier or may_share_axis([*earlier, name]):
+        return None
+    path = ("parallelism", axis)
+    if name in earlier:
+        message = f"axis `{axis}` is listed twice for `{name}`"
+        return Finding("D026", message, path, help="remove one of the two")
+    advice = "use a separate axis for each strategy"
+    if "zero" in (*earlier, name):
+        advice += ": `zero` can share one only with either `sequence` or `expert`"
+    return Finding("D041", f"axis `{axis}` has two strategies", path, help=advice)
 
 
 def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
@@ -80,7 +118,7 @@ def check_unknown_axes(scheme: Scheme) -> Iterator[Finding]:
 def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
     """Rejects an axis that has both replicas and a parallelism strategy."""
     replica_axes = {replicas.axis for replicas in scheme.replicas}
-    for parallel in scheme.parallelism:
+    for parallel in list_dividing_clauses(scheme):
         if parallel.axis in replica_axes:
             role = _MEMBERS.get(type(parallel.strategy), "shards")
             yield Finding(
@@ -93,9 +131,11 @@ def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
-    """Checks that no strategy is used over two axes."""
+    """Checks that no strategy but `zero` is used over two axes."""
     first_axes: dict[str, str] = {}
     for axis, strategy in iter_strategies(scheme, object):
+        if isinstance(strategy, Zero):
+            continue
         name = term_name(strategy)
         first_axis = first_axes.setdefault(name, axis.name)
         if first_axis != axis.name:
@@ -108,6 +148,25 @@ def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
                 "one of them",
                 labels=((("parallelism", first_axis), "first used here"),),
                 is_unbuilt=True,
+            )
+
+
+def check_zero_settings(scheme: Scheme) -> Iterator[Finding]:
+    """Requires `zero` to have the same settings over all of its axes."""
+    clauses = list(iter_strategies(scheme, Zero))
+    for axis, zero in clauses[1:]:
+        first_axis, first = clauses[0]
+        if zero != first and axis != first_axis:
+            names = ", ".join(each.name for each in list_zero_axes(scheme))
+            first_path = locate_strategy(scheme, first_axis.name, first)
+            yield Finding(
+                "D090",
+                f"`zero` has different settings over `{first_axis.name}` and "
+                f"`{axis.name}`",
+                locate_strategy(scheme, axis.name, zero),
+                expected="the same settings over all axes of `zero`",
+                help=f"join the statements: `{format_term(first)} over {names}`",
+                labels=((first_path, "first used here"),),
             )
 
 
@@ -202,9 +261,9 @@ def check_prices(scheme: Scheme) -> Iterator[Finding]:
 
 def check_open_terms(scheme: Scheme) -> Iterator[Finding]:
     """Rejects a term that is still `auto`."""
-    for parallel in scheme.parallelism:
-        path: SchemePath = ("parallelism", parallel.axis)
-        yield from _check_chosen(parallel.strategy, "strategy", path)
+    for axis, strategy, _ in iter_strategies_once(scheme, object):
+        path: SchemePath = ("parallelism", axis.name)
+        yield from _check_chosen(strategy, "strategy", path)
     for replicas in scheme.replicas:
         if replicas.redundancy is not None:
             path = ("replicas", replicas.axis, "redundancy")

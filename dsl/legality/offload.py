@@ -5,7 +5,7 @@ from typing import Any
 
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.privacy import report_privacy_conflict
-from diamond.dsl.legality.timeline import iter_phases
+from diamond.dsl.legality.timeline import iter_phases, iter_strategies_once
 from diamond.dsl.vocabulary.centralization import AllReduce, ParameterServer
 from diamond.dsl.vocabulary.compression import NoCompression, OneBit, Qsgd
 from diamond.dsl.vocabulary.models import Transformer
@@ -82,8 +82,7 @@ def _iter_parameter_conflicts(scheme: Scheme) -> Iterator[Conflict]:
         for phase, term in iter_phases(scheme, kind):
             if kind is not AllReduce or term.reduce == "adasum":
                 yield phase.path, f"`{phase.name}` over `{phase.axis}`: {why}", _KEEP
-    for clause in scheme.parallelism:
-        strategy, path = clause.strategy, ("parallelism", clause.axis)
+    for _, strategy, path in iter_strategies_once(scheme, object):
         if not isinstance(strategy, _BY_BLOCK):
             reason = f"`{term_name(strategy)}`: only separate blocks take turns"
             yield path, reason, _KEEP

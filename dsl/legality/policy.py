@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     is_built_in,
     is_masked,
     iter_strategies,
+    list_dividing_clauses,
 )
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
@@ -43,7 +44,7 @@ def check_policy(scheme: Scheme) -> Iterator[Finding]:
         return
     # A policy only covers exchanges between replicas, so no parallelism strategy may
     # span the sites.
-    for parallel in scheme.parallelism:
+    for parallel in list_dividing_clauses(scheme):
         if parallel.axis == axis.name:
             yield report_violation(
                 f"`{term_name(parallel.strategy)}` over `{axis.name}` sends "

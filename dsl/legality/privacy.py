@@ -28,7 +28,8 @@ from diamond.dsl.vocabulary.parallelism import Ensemble, Expert, Population, Row
 from diamond.dsl.vocabulary.queries.roles import (
     find_person_column,
     find_site_axis,
-    iter_strategies,
+    find_zero_codec_axis,
+    list_zero_axes,
 )
 from diamond.dsl.vocabulary.redundancy import Coded
 from diamond.dsl.vocabulary.registry import term_name
@@ -152,11 +153,8 @@ def count_group_devices(scheme: Scheme, *, has_sites: bool) -> int:
         >>> count_group_devices(scheme, has_sites=False)
         4
     """
-    exact = {
-        axis.name
-        for axis, zero in iter_strategies(scheme, Zero)
-        if zero.compression == NoCompression()
-    }
+    codec_axis = find_zero_codec_axis(scheme)
+    exact = {axis.name for axis in list_zero_axes(scheme) if axis != codec_axis}
     for block in scheme.replicas:
         terms = (phase.term for phase in list_block_phases(block))
         if block.redundancy is None and all(map(_is_exact, terms)):

@@ -170,6 +170,7 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     consistency.check_local_every_step,
     adaptive_period.check_adaptive_period,
     mesh.check_repeated_strategies,
+    mesh.check_zero_settings,
     sharding.check_shards_outside_replicas,
     sharding.check_supported_models,
     sharding.check_tensor_divisibility,

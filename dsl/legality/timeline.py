@@ -23,7 +23,13 @@ from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.plugins import PluginCodec
-from diamond.dsl.vocabulary.queries.roles import TermT, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import (
+    TermT,
+    find_zero_codec_axis,
+    is_shared_axis,
+    iter_strategies,
+    list_zero_axes,
+)
 from diamond.dsl.vocabulary.queries.traits import (
     exchanges_gradients,
     get_exchange_period,
@@ -257,20 +263,45 @@ def iter_nested_stretches(scheme: Scheme) -> Iterator[tuple[Stretch, Stretch]]:
                 j += 1
 
 
+def locate_strategy(scheme: Scheme, axis: str, strategy: object) -> SchemePath:
+    """Returns the path of a strategy over an axis.
+
+    On a shared axis, the plain path is that of `sequence` or `expert`. The paths of
+    arguments need no such care, since `zero` has no argument in common with those two.
+    """
+    is_second = isinstance(strategy, Zero) and is_shared_axis(scheme, axis)
+    return ("parallelism", axis, "zero") if is_second else ("parallelism", axis)
+
+
+def iter_strategies_once(
+    scheme: Scheme, *classes: type[TermT]
+) -> Iterator[tuple[Axis, TermT, SchemePath]]:
+    """Like `iter_strategies`, but adds the path, and yields `zero` for one axis only.
+
+    That is the outermost of its axes that is larger than 1, if any is.
+    """
+    zero_axes = list_zero_axes(scheme)
+    chosen = [axis for axis in zero_axes if axis.size > 1][:1] or zero_axes[:1]
+    for axis, strategy in iter_strategies(scheme, *classes):
+        if not isinstance(strategy, Zero) or axis in chosen:
+            yield axis, strategy, locate_strategy(scheme, axis.name, strategy)
+
+
 def iter_own_codecs(scheme: Scheme) -> Iterator[tuple[SchemePath, PluginCodec]]:
     """Yields each codec of a plugin with its place, among replicas or in a strategy."""
     for phase, term in iter_phases(scheme, PluginCodec):
         yield phase.path, term
-    for clause in scheme.parallelism:
-        codec = getattr(clause.strategy, "compression", None)
+    for axis, strategy, _ in iter_strategies_once(scheme, object):
+        codec = getattr(strategy, "compression", None)
         if isinstance(codec, PluginCodec):
-            yield ("parallelism", clause.axis, "compression"), codec
+            yield ("parallelism", axis.name, "compression"), codec
 
 
 def iter_zero_codecs(scheme: Scheme) -> Iterator[tuple[Axis, ClausePhase]]:
-    """Yields `(axis, codec phase)` for each ZeRO axis that compresses gradients.
+    """Yields `(axis, codec phase)` once if ZeRO has a codec.
 
-    ZeRO's codec cannot be scheduled, so its single phase spans the entire run.
+    The axis is the one that the codec acts on. If there is none, it is a shared axis or
+    one of size 1. The codec cannot be scheduled, so its phase spans the entire run.
 
     Example:
         >>> from diamond.dsl.vocabulary import Int8, Parallel
@@ -279,7 +310,8 @@ def iter_zero_codecs(scheme: Scheme) -> Iterator[tuple[Axis, ClausePhase]]:
         >>> [codec.path for _, codec in iter_zero_codecs(scheme)]
         [('parallelism', 'host', 'compression')]
     """
-    for axis, zero in iter_strategies(scheme, Zero):
+    for outermost, zero, _ in iter_strategies_once(scheme, Zero):
         if not isinstance(zero.compression, NoCompression):
+            axis = find_zero_codec_axis(scheme) or outermost
             path = ("parallelism", axis.name, "compression")
             yield axis, ClausePhase(axis.name, path, zero.compression, 0, None)

@@ -138,8 +138,8 @@ class _Formatter:
                     value = item.value if isinstance(item, tree.Setting) else item
                     lines += self.format_value(prefix, value, comma, INDENT)
                 return lines
-            case tree.StrategySetting(strategy, axis):
-                over = f" over {axis.text}"
+            case tree.StrategySetting(strategy):
+                over = f" over {', '.join(axis.text for axis in statement.axes)}"
                 lines = self.format_value(margin, strategy, over, INDENT)
                 # The strategy is itself the key, and is only padded if it is one line.
                 if len(lines) > 1:

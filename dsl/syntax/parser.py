@@ -100,6 +100,9 @@ class RecoveringParser:
         """Parses all tokens; returns None after too many errors."""
         while len(self.errors) <= MAX_ERRORS:
             token = self.stream.tokens[self.index]
+            if token.type == "COMMA" and self.is_comma_after_strategy():
+                self.recover(token)
+                continue
             is_name = token.type in KEYWORDS and self.is_ordinary_name(token.type)
             try:
                 file = self.lalr.feed(token.update("NAME") if is_name else token)
@@ -128,6 +131,19 @@ class RecoveringParser:
         if accepts(keyword) or (keyword == "THEN" and accepts("COMMA")):
             return False
         return accepts("NAME")
+
+    def is_comma_after_strategy(self) -> bool:
+        """Whether the next token is a `,` that ends a strategy, and leads to no axis.
+
+        In `zero over host, tensor over chip`, the grammar would take `tensor` for an
+        axis, and blame the second `over`.
+        """
+        if self.peek(1) != "RBRACE" and self.peek(2) not in ("OVER", "LPAR", "STRING"):
+            return False
+        if self.peek(self.statement_start - self.index) == "LINK":
+            return False
+        # Apart from a link, only a strategy can both end here and go on with a comma.
+        return all(map(self.lalr.accepts_token, ("SEMICOLON", "COMMA")))
 
     def is_break_after_then(self) -> bool:
         """Whether the next token is the line break between `, then` and a value."""

@@ -204,7 +204,7 @@ def format_statement(statement: tree.Statement, key_width: int = 0) -> str:
         case tree.LinkSetting():
             return f"{key} = {', '.join(map(format_node, statement.values))}"
         case tree.StrategySetting():
-            return f"{key} over {statement.axis.text}"
+            return f"{key} over {', '.join(axis.text for axis in statement.axes)}"
         case tree.ShardRule():
             return f"{key} ({', '.join(name.text for name in statement.dims)})"
 

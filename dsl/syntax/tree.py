@@ -7,7 +7,7 @@ for diagnostics. In outline (see `grammar/diamond.lark` for the details):
     file      = [scheme NAME] (let | block)*
     block     = WORD [NAME | over NAME] { statement* }
     statement = NAME = value | include NAME | link NAME = value, value
-              | call over NAME | shard "pattern" (NAME, ...)
+              | call over NAME, ... | shard "pattern" (NAME, ...)
     value     = number [unit] | "string" | true | false | auto | name | call
               | [value, ...] | value for length, then value | low .. high [log]
     length    = number [unit] | name [unit]
@@ -160,11 +160,24 @@ class LinkSetting:
 
 @record
 class StrategySetting:
-    """`strategy over axis` in `parallelism`."""
+    """`strategy over axis[, axis]` in `parallelism`."""
 
     strategy: Name | Call | Auto
     axis: Name
     span: Span = NO_SPAN
+    more_axes: tuple[Name, ...] = ()
+
+    @property
+    def axes(self) -> tuple[Name, ...]:
+        """All axes of the statement, in source order."""
+        return self.axis, *self.more_axes
+
+    @property
+    def word(self) -> str:
+        """The name of the strategy, or `auto`."""
+        if isinstance(self.strategy, Auto):
+            return "auto"
+        return split_call(self.strategy)[0].text
 
 
 @record

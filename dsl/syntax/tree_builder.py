@@ -90,9 +90,11 @@ class TreeBuilder(Transformer[Token, tree.File]):
         return tree.LinkSetting(axis, _drop_tokens(children), _join_spans(children))
 
     def strategy(self, children: list[Child]) -> tree.StrategySetting:
-        """`strategy over NAME`."""
-        strategy, _over, axis = children
-        return tree.StrategySetting(strategy, _to_name(axis), _join_spans(children))
+        """`strategy over NAME, NAME`."""
+        strategy, _over, *tokens = children
+        axis, *more_axes = map(_to_name, tokens[::2])
+        span = _join_spans(children)
+        return tree.StrategySetting(strategy, axis, span, tuple(more_axes))
 
     def shard(self, children: list[Child]) -> tree.ShardRule:
         """`shard "pattern" (NAME, ...)`."""

@@ -25,7 +25,9 @@ class Zero(Term):
     """ZeRO: data parallelism with sharded state (Rajbhandari et al., 2020).
 
     Stage 1 shards the optimizer state, stage 2 also the accumulated gradients, and
-    stage 3 also the parameters, as in FSDP.
+    stage 3 also the parameters, as in FSDP. It can span several axes, as in
+    `zero over node, gpu`, which in Python is an equal `Parallel` for each. These may
+    include the axis of `sequence` or `expert`, which goes on dividing the work its way.
 
     Example:
         >>> from diamond.dsl.vocabulary import Parallel
@@ -233,5 +235,6 @@ UNSHARDED_DIMS = ("embed", "expert", "none", "_")
 ANNOTATED_EXPERT = "experts"
 
 
-# The devices of these get different examples. Those of the others share theirs.
+# The devices of these get different examples. Those of the others share theirs, even
+# if `zero` shards the state along their axis as well.
 DataParallel = Zero | Expert | Rows | Ensemble

@@ -27,7 +27,7 @@ from diamond.dsl.vocabulary.data import _IGNORED, Chats, Data
 from diamond.dsl.vocabulary.hardware import Device, Hardware, Hosts, Price, pick_device
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.models import Model, OwnModel
-from diamond.dsl.vocabulary.parallelism import Strategy
+from diamond.dsl.vocabulary.parallelism import Strategy, Zero
 from diamond.dsl.vocabulary.phases import Auto, DataLength, Scheduled
 from diamond.dsl.vocabulary.plugins import PluginData, PluginLoss
 from diamond.dsl.vocabulary.policy import Policy
@@ -161,7 +161,8 @@ class Scheme:
         train: Optimizer, loss and other training settings.
         mesh: Mesh axes, from outermost (slowest links) to innermost (fastest).
         hardware: Network links of the axes.
-        parallelism: The axes that have a parallelism strategy.
+        parallelism: The axes that have a parallelism strategy. The clauses of `Zero`
+            are kept together, in the order of the mesh.
         replicas: The axes that hold model replicas.
         distill: Settings for distilling an ensemble into one model, if any.
         shards: Logical names of parameter dims, for tensor parallelism.
@@ -221,6 +222,8 @@ class Scheme:
             if isinstance(value, Scheduled) or not matches_hint(value, field.type):
                 raise TypeError(f"`{field.name}` of a scheme must be {expected}")
         Hardware(device=self.device)  # Checks the name.
+        if len(self.parallelism) > 1:
+            object.__setattr__(self, "parallelism", _join_zero_clauses(self))
         match self.data, self.train.loss:
             case Chats(), CrossEntropy(ignore=None) as loss:
                 train = replace(self.train, loss=replace(loss, ignore=_IGNORED))
@@ -239,6 +242,22 @@ class Scheme:
     def accelerator(self) -> Device | None:
         """The accelerator that `device` names, or of several the smallest, if any."""
         return pick_device(self.device)
+
+
+def _join_zero_clauses(scheme: Scheme) -> tuple[Parallel, ...]:
+    """Returns the clauses with all those of `zero` in the place of its first.
+
+    They are one statement of the language, in which the order of axes has no meaning.
+    """
+    clauses = scheme.parallelism
+    zeros = [clause for clause in clauses if isinstance(clause.strategy, Zero)]
+    if len(zeros) < 2:
+        return clauses
+    others = [clause for clause in clauses if not isinstance(clause.strategy, Zero)]
+    start = clauses.index(zeros[0])
+    order = {axis.name: index for index, axis in enumerate(scheme.mesh)}
+    zeros.sort(key=lambda clause: order.get(clause.axis, len(order)))
+    return (*others[:start], *zeros, *others[start:])
 
 
 def drop_plugins(scheme: Scheme) -> Scheme:

@@ -31,6 +31,7 @@ from diamond.dsl.vocabulary.compression import (
 )
 from diamond.dsl.vocabulary.consistency import Synchronous
 from diamond.dsl.vocabulary.phases import Auto
+from diamond.dsl.vocabulary.queries.roles import is_shared_axis
 from diamond.dsl.vocabulary.queries.traits import (
     ADDITIVE_CODECS,
     BLOCKWISE_CODECS,
@@ -232,12 +233,25 @@ def _explain_zero_conflict(codec: object) -> str:
 
 
 def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
-    """Requires a blockwise codec under ZeRO.
+    """Requires a blockwise codec under ZeRO, and an axis for it that is not shared.
 
     A reduce-scatter sends a different slice of the gradient to each device, so every
     slice must be decodable in isolation.
     """
     for axis, codec in iter_zero_codecs(scheme):
+        if is_shared_axis(scheme, axis.name):
+            if axis.size > 1:
+                yield Finding(
+                    "D120",
+                    f"`{codec.name}` of `zero` has no axis to act on: gradients are "
+                    f"summed uncompressed over `{axis.name}`, which `zero` shares",
+                    codec.path,
+                    expected="an axis larger than 1 that has only `zero`",
+                    help="remove `compression`, or give `zero` such an axis as well",
+                    labels=((("parallelism", axis.name), "the other strategy"),),
+                    depends_on=(("mesh",), ("parallelism",)),
+                )
+            continue
         if isinstance(codec.term, BLOCKWISE_CODECS):
             continue
         yield Finding(

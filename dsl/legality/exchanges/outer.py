@@ -3,14 +3,13 @@
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, SchemePath
-from diamond.dsl.legality.timeline import ClausePhase, iter_phases
+from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_strategies_once
 from diamond.dsl.legality.training import MIN_STEPS_AFTER, find_stage_ends
 from diamond.dsl.vocabulary import Call, Local, Scheme, SeparateModels
 from diamond.dsl.vocabulary.optax.check_call import check_call
 from diamond.dsl.vocabulary.optax.objects import is_transformation_name
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.phases import DataLength
-from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.registry import term_name
 
 
@@ -27,8 +26,8 @@ def check_outer_calls(scheme: Scheme) -> Iterator[Finding]:
             if isinstance(value, Call):
                 yield from _check_schedule(scheme, phase, value, (*path, name))
         reason = NOT_ELEMENTWISE.get(call.name)
-        for axis, strategy in iter_active_strategies(scheme, object):
-            if reason and not isinstance(strategy, SeparateModels):
+        for axis, strategy, place in iter_strategies_once(scheme, object):
+            if reason and axis.size > 1 and not isinstance(strategy, SeparateModels):
                 name = term_name(strategy)
                 yield Finding(
                     "D080",
@@ -37,7 +36,7 @@ def check_outer_calls(scheme: Scheme) -> Iterator[Finding]:
                     path,
                     expected="an elementwise optimizer, such as `adam`",
                     help="use another optimizer, or replicas instead of shards",
-                    labels=((("parallelism", axis.name), f"`{name}` here"),),
+                    labels=((place, f"`{name}` here"),),
                     is_unbuilt=True,
                 )
 

@@ -14,6 +14,7 @@ from diamond.dsl.legality.finding import (
     label_size,
     suggest_multiple,
 )
+from diamond.dsl.legality.timeline import iter_strategies_once
 from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Local, Synchronous
@@ -103,9 +104,8 @@ def _iter_conflicts(
     whole: dict[SchemePath, str] = {}  # What needs the tables on the devices.
     for block in scheme.replicas:
         whole["replicas", block.axis] = f"`replicas over {block.axis}`"
-    for other in scheme.parallelism:
-        path, strategy = ("parallelism", other.axis), other.strategy
-        name = f"`{term_name(strategy)} over {other.axis}`"
+    for other, strategy, path in iter_strategies_once(scheme, object):
+        name = f"`{term_name(strategy)} over {other.name}`"
         if isinstance(strategy, Zero) and strategy.compression != NoCompression():
             yield path, name, "its codec needs whole gradients", "remove `compression`"
         elif isinstance(strategy, Zero | Tensor | SeparateModels):

@@ -8,13 +8,18 @@ compatibility with the model, the optimizer and asynchronous training.
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.legality.finding import (
     USE_ZERO_ADVICE,
     Finding,
     label_size,
     suggest_multiple,
 )
-from diamond.dsl.legality.timeline import iter_phases, sort_replicas
+from diamond.dsl.legality.timeline import (
+    iter_phases,
+    iter_strategies_once,
+    sort_replicas,
+)
 from diamond.dsl.vocabulary.models import (
     Clicks,
     ConvNet,
@@ -33,34 +38,62 @@ from diamond.dsl.vocabulary.parallelism import (
     Tensor,
     Zero,
 )
-from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import (
+    is_shared_axis,
+    iter_strategies,
+    list_zero_axes,
+)
 from diamond.dsl.vocabulary.queries.traits import VERSIONED_RULES
 from diamond.dsl.vocabulary.registry import term_name
-from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 
 
 def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
     """Requires all replica axes to precede all sharding axes in the mesh."""
     order = [axis.name for axis in scheme.mesh]
+    own_axes = [x for x in list_zero_axes(scheme) if not is_shared_axis(scheme, x.name)]
     for axis, strategy in iter_strategies(scheme, object):
-        inner_axes = [
-            replicas.axis
+        # One finding is enough for all axes of `zero`, and for a shared axis.
+        if isinstance(strategy, Zero) and axis not in own_axes[:1]:
+            continue
+        inner = [
+            replicas
             for replicas in sort_replicas(scheme)
             if order.index(replicas.axis) > order.index(axis.name)
         ]
         # The members of an ensemble or a population are complete models.
-        if inner_axes and not isinstance(strategy, SeparateModels):
-            inner_axis = inner_axes[0]
+        if inner and not isinstance(strategy, SeparateModels):
+            inner_axis = inner[0].axis
+            advice = _advise_zero(scheme, inner)
             yield Finding(
                 "D091",
                 f"`{term_name(strategy)} over {axis.name}` shards a single replica, so "
                 f"it cannot enclose the replica axis `{inner_axis}`",
                 ("parallelism", axis.name),
-                expected=f"`{inner_axis}` before `{axis.name}` in `mesh`",
-                help="put the replica axes first in `mesh`",
+                expected=None
+                if advice
+                else f"`{inner_axis}` before `{axis.name}` in `mesh`",
+                help=advice or "put the replica axes first in `mesh`",
                 labels=((("replicas", inner_axis), "replicas over the inner axis"),),
                 depends_on=(("mesh",),),
             )
+
+
+def _advise_zero(scheme: Scheme, blocks: list[Replicas]) -> str | None:
+    """Returns how `zero` can take the place of replicas, if these are plain ones.
+
+    It computes the same update, and leaves the gradients on the faster, inner links.
+    """
+    if any(block != Replicas(block.axis) for block in blocks):
+        return None
+    names = [block.axis for block in blocks]
+    removal = f"remove the replicas over {join_words(names, last='and')}"
+    if zero_names := [axis.name for axis in list_zero_axes(scheme)]:
+        axes = (x.name for x in scheme.mesh if x.name in (*zero_names, *names))
+        return f"{removal}, and extend `zero` to `over {', '.join(axes)}`"
+    is_stale = any(iter_phases(scheme, *VERSIONED_RULES))
+    stage = 3 if is_stale or scheme.train.offload == "parameters" else 1
+    return f"{removal}, and add `zero(stage = {stage}) over {', '.join(names)}`"
 
 
 class SupportedModels(NamedTuple):
@@ -211,8 +244,8 @@ def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
     if optimizer.name in JOINS_SHARDS:
         return
     reason = NOT_ELEMENTWISE.get(optimizer.name)
-    for axis, strategy in iter_active_strategies(scheme, object):
-        if reason and not isinstance(strategy, SeparateModels):
+    for axis, strategy, path in iter_strategies_once(scheme, object):
+        if reason and axis.size > 1 and not isinstance(strategy, SeparateModels):
             name = term_name(strategy)
             yield Finding(
                 "D080",
@@ -221,18 +254,22 @@ def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 ("train", "optimizer"),
                 expected="an elementwise optimizer, such as `adamw`",
                 help="use another optimizer, or replicas instead of shards",
-                labels=((("parallelism", axis.name), f"`{name}` here"),),
+                labels=((path, f"`{name}` here"),),
                 is_unbuilt=True,
             )
 
 
 def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
     """Rejects ZeRO stages 1 and 2 if gradients are taken at stale parameters."""
-    for axis, zero in iter_active_strategies(scheme, Zero):
+    for axis, zero, path in iter_strategies_once(scheme, Zero):
         # Stage 3 gathers parameters before each use anyway, whatever their version.
-        if zero.stage == 3:
+        if zero.stage == 3 or axis.size == 1:
             continue
-        alternative = f"`zero(stage = 3) over {axis.name}`"
+        names = [each.name for each in list_zero_axes(scheme)]
+        alternative = f"`zero(stage = 3) over {', '.join(names)}`"
+        advice = f"use {alternative}"
+        if not any(is_shared_axis(scheme, name) for name in names):
+            advice += f", or replicas over {join_words(names, last='and')}"
         for phase, _ in iter_phases(scheme, *VERSIONED_RULES):
             yield Finding(
                 "D093",
@@ -241,7 +278,7 @@ def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
                 "gather older versions of the parameters in each step",
                 phase.path,
                 expected=alternative,
-                help=f"use {alternative}, or replicas over `{axis.name}`",
-                labels=((("parallelism", axis.name), "each replica is sharded here"),),
+                help=advice,
+                labels=((path, "each replica is sharded here"),),
                 is_unbuilt=True,
             )

@@ -19,8 +19,8 @@ from diamond.dsl.vocabulary.consistency import (
     StaleSynchronous,
     Synchronous,
 )
-from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import list_phases
+from diamond.dsl.vocabulary.queries.roles import find_zero_codec_axis
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 
@@ -107,7 +107,5 @@ def find_inexact_inner_axes(scheme: Scheme) -> Iterator[str]:
         clauses = (block.centralization, block.consistency, block.compression)
         if block.axis != scheme.mesh[0].name and clauses != exact_clauses:
             yield block.axis
-    for parallel in scheme.parallelism:
-        strategy = parallel.strategy
-        if isinstance(strategy, Zero) and strategy.compression != NoCompression():
-            yield parallel.axis
+    if axis := find_zero_codec_axis(scheme):
+        yield axis.name

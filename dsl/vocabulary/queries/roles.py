@@ -2,17 +2,26 @@
 
 A *site* is one index along the outermost replica axis, and may have rows of its own. A
 *party* is one index along the axis of `features`, and may have columns of its own.
+A *shared* axis is one of `sequence` or `expert` along which `zero` shards the state.
 These facts hold for any scheme, whether or not it is legal.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Any, TypeVar
 
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
+from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.data import Digits, Table, Text
-from diamond.dsl.vocabulary.parallelism import Ensemble, Features, Population
+from diamond.dsl.vocabulary.parallelism import (
+    Ensemble,
+    Expert,
+    Features,
+    Population,
+    Sequence,
+    Zero,
+)
 from diamond.dsl.vocabulary.partition import Files, Partition
 from diamond.dsl.vocabulary.phases import Phase, list_phases
 from diamond.dsl.vocabulary.queries.traits import (
@@ -20,7 +29,7 @@ from diamond.dsl.vocabulary.queries.traits import (
     is_streaming,
     list_periods,
 )
-from diamond.dsl.vocabulary.scheme import Axis, Scheme
+from diamond.dsl.vocabulary.scheme import Axis, Parallel, Scheme
 from diamond.dsl.vocabulary.training import Call
 
 TermT = TypeVar("TermT")
@@ -46,6 +55,58 @@ def iter_active_strategies(
     """Like `iter_strategies`, but skips axes of size 1."""
     strategies = iter_strategies(scheme, *classes)
     return ((axis, strategy) for axis, strategy in strategies if axis.size > 1)
+
+
+def list_zero_axes(scheme: Scheme) -> list[Axis]:
+    """Returns the axes of `zero`, shared or not, from the outermost inwards."""
+    return [axis for axis, _ in iter_strategies(scheme, Zero)]
+
+
+def may_share_axis(names: Iterable[str]) -> bool:
+    """Returns whether the strategies with these names are a pair that fits one axis.
+
+    Example:
+        >>> may_share_axis(["zero", "expert"]), may_share_axis(["zero", "tensor"])
+        (True, False)
+    """
+    return sorted(names) in (["sequence", "zero"], ["expert", "zero"])
+
+
+def is_shared_axis(scheme: Scheme, name: str) -> bool:
+    """Returns whether an axis has `zero` beside `sequence` or `expert`."""
+    kinds = {type(each.strategy) for each in scheme.parallelism if each.axis == name}
+    return Zero in kinds and not kinds.isdisjoint((Sequence, Expert))
+
+
+def list_dividing_clauses(scheme: Scheme) -> list[Parallel]:
+    """Returns the clauses that divide the work: all but `zero` on a shared axis."""
+    partners = Sequence, Expert
+    taken = {x.axis for x in scheme.parallelism if isinstance(x.strategy, partners)}
+    return [
+        clause
+        for clause in scheme.parallelism
+        if not (isinstance(clause.strategy, Zero) and clause.axis in taken)
+    ]
+
+
+def find_zero_codec_axis(scheme: Scheme) -> Axis | None:
+    """Returns the axis over which `zero` compresses gradients, if it does.
+
+    That is its outermost axis that is larger than 1 and not shared. The gradients are
+    first summed over its other axes, uncompressed.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Int8, Parallel
+        >>> mesh = Axis("rack", 1), Axis("node", 2), Axis("gpu", 8)
+        >>> zero = [Parallel(Zero(compression=Int8()), axis.name) for axis in mesh]
+        >>> find_zero_codec_axis(Scheme("a", mesh=mesh, parallelism=zero)).name
+        'node'
+    """
+    for axis, zero in iter_active_strategies(scheme, Zero):
+        has_codec = zero.compression != NoCompression()
+        if has_codec and not is_shared_axis(scheme, axis.name):
+            return axis
+    return None
 
 
 def has_ensemble(scheme: Scheme) -> bool:

@@ -25,10 +25,15 @@ from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import (
     find_person_column,
     has_population,
+    list_dividing_clauses,
     unset_may_differ,
 )
 from diamond.dsl.vocabulary.scheme import student_of
-from diamond.runtime.core.checkpoints.layout import MESH_FIELD
+from diamond.runtime.core.checkpoints.layout import (
+    MESH_FIELD,
+    SHARING_PREFIX,
+    STRATEGY_PREFIX,
+)
 from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.deprecated import update_stored_term
 from diamond.runtime.failures import SetupError
@@ -216,8 +221,10 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
         fields["train.statistics"] = train.statistics
     if find_regime(scheme.model).may_converge:
         fields["train.tolerance"] = str(train.tolerance)
+    dividing = list_dividing_clauses(scheme)
     for clause in scheme.parallelism:
-        fields[f"parallelism over {clause.axis}"] = to_text(clause.strategy)
+        prefix = STRATEGY_PREFIX if clause in dividing else SHARING_PREFIX
+        fields[prefix + clause.axis] = to_text(clause.strategy)
     if has_population(scheme):  # Otherwise a run does not read `vary`.
         # Unlike `emit_scheme`, the text that checkpoints have stored omits units.
         fields["vary"] = "; ".join(

@@ -29,6 +29,8 @@ from diamond.dsl.vocabulary import NoCompression, Pipeline
 BLOCKS_KEY, SEPARATE = "blocks", "separate"
 MESH_FIELD = "mesh"
 STRATEGY_PREFIX = "parallelism over "
+# The `zero` of a shared axis has a field beside that of `sequence` or `expert`.
+SHARING_PREFIX = "zero over "
 CODEC_FIELD = "compression of the pipeline"
 MICROBATCHES_FIELD = "microbatches of the pipeline"
 RESHARDABLE_STRATEGIES = ("zero", "tensor", "sequence", "features")
@@ -56,8 +58,9 @@ def drop_layout(
 ) -> dict[str, str]:
     """Returns a copy of `fields` without the axes that only distribute work.
 
-    Such axes are removed from the `"mesh"` entry, along with their per-axis settings. A
-    ZeRO axis with compression does affect the result, so it only loses its size.
+    Such axes are removed from the `"mesh"` entry, along with their per-axis settings.
+    ZeRO's compression does affect the result, so under it the outermost axis that has
+    only ZeRO loses just its size.
     `has_statistics` says whether the model has batch statistics.
 
     Example:
@@ -79,6 +82,8 @@ def drop_layout(
     if fields.get("engine") != "mesh":
         return dict(fields)
     remaining = _drop_pipeline(fields, has_experts, has_statistics)
+    # Along a shared axis, `zero` neither divides the batch nor compresses.
+    remaining = {k: x for k, x in remaining.items() if not k.startswith(SHARING_PREFIX)}
     if has_experts:  # Their routing depends on the batch of each device.
         return remaining
     # Maps each axis name to its declaration, e.g. `"site"` to `"site = 2"`.
@@ -86,6 +91,9 @@ def drop_layout(
         text.partition(" = ")[0]: text
         for text in remaining.get(MESH_FIELD, "").split(", ")
     }
+    zero_axes = [
+        x for x in axes if fields.get(STRATEGY_PREFIX + x, "").startswith("zero")
+    ]
     for axis in reversed(list(axes)):  # Innermost first.
         strategy = fields.get(STRATEGY_PREFIX + axis)
         if strategy is None:  # The axis holds replicas.
@@ -101,7 +109,7 @@ def drop_layout(
                 remaining["parallelism"] = f"rows({''.join(excluded)})"
         elif strategy.partition("(")[0] not in RESHARDABLE_STRATEGIES:
             continue
-        elif "compression" in strategy:
+        elif "compression" in strategy and axis in zero_axes[:1]:
             axes[axis] = axis  # Drop only the size.
             continue
         del axes[axis]

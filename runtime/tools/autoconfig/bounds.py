@@ -13,6 +13,7 @@ from diamond.dsl import vocabulary
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds
 from diamond.dsl.vocabulary import Pipeline, Scheme, Sequence, Tensor, Zero
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.runtime.tools.autoconfig.candidates import Candidate, Pricer
 from diamond.runtime.tools.autoconfig.decisions import Values
 
@@ -72,9 +73,9 @@ def count_least_bytes(scheme: Scheme, known: Candidate) -> float:
     local = sum(t.nbytes for t in known.plan.local_tensors if t.is_updated)
     stored = frozen + trained
     updated = trained * (1 + known.plan.optimizer_bytes / max(local, 1))
-    for axis in make_mesh_axes(scheme):
-        match axis.strategy:
-            case None | Sequence():
+    for axis, strategy in iter_strategies(scheme, object):
+        match strategy:
+            case Sequence():
                 pass
             case Zero(stage=1 | 2):
                 updated /= axis.size

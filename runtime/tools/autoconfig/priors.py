@@ -30,7 +30,11 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.phases import DataLength
 from diamond.dsl.vocabulary.plugins import PluginCodec
-from diamond.dsl.vocabulary.queries.roles import get_partition, iter_strategies
+from diamond.dsl.vocabulary.queries.roles import (
+    find_zero_codec_axis,
+    get_partition,
+    iter_strategies,
+)
 from diamond.runtime.tools.autoconfig.pipelines import iter_excesses
 from diamond.runtime.tools.autoconfig.priors_table import (
     LEAST_EXCESS,
@@ -219,6 +223,7 @@ def iter_lossy_exchanges(scheme: Scheme) -> Iterator[tuple[int, Replicas]]:
     sharded = [
         Replicas(axis.name, compression=zero.compression)
         for axis, zero in iter_strategies(scheme, Zero)
+        if axis == find_zero_codec_axis(scheme)
     ]
     for block in (*scheme.replicas, *sharded):
         plain = Replicas(block.axis, block.centralization)

@@ -178,8 +178,11 @@ def _list_words(scope: _Scope, file: tree.File, offset: int) -> Iterator[Word]:
         case [] if body == "strategies":
             yield from words.list_values(list_fields(Parallel)[0])
             yield from _list_keywords("shard")
-        case [first, *_] if body == "strategies":
-            yield from _list_keywords("over") if first != "shard" else ()
+        case [*_, ","] if body == "strategies":
+            yield from (x for x in _list_axes(file) if x.text not in statement[2:])
+        case [first, *rest] if body == "strategies":
+            if first != "shard" and "over" not in rest:
+                yield from _list_keywords("over")
         case [] if scope.bracket != "[":
             yield from map(words.describe_field, scope.fields)
             if form and form.header == "axis":
