@@ -18,6 +18,7 @@ from diamond.dsl.vocabulary import (
     Call,
     ConvNet,
     Digits,
+    Expert,
     Link,
     Local,
     Mlp,
@@ -28,11 +29,13 @@ from diamond.dsl.vocabulary import (
     Rotated,
     Scheduled,
     Scheme,
+    Sequence,
     Synchronous,
     TermEntry,
     Text,
     Train,
     Transformer,
+    Zero,
 )
 from diamond.dsl.vocabulary.base.arguments import Field, list_fields
 from diamond.dsl.vocabulary.base.constraints import find_name_violation
@@ -211,7 +214,7 @@ def schemes(draw: st.DrawFn) -> Scheme:
         laid[place] = draw(copies(name))
         changed = dataclasses.replace(scheme, replicas=tuple(laid))
         scheme = changed if is_legal(changed) else scheme
-    for change in (_with_pipeline, _with_algorithms, _with_own_task):
+    for change in (_with_pipeline, _with_zero, _with_algorithms, _with_own_task):
         if draw(st.booleans()):
             changed = draw(change(scheme))
             scheme = changed if is_legal(changed) else scheme
@@ -241,6 +244,23 @@ def _with_pipeline(draw: st.DrawFn, scheme: Scheme) -> Scheme:
         data=Text(batch=5184),
         mesh=(*scheme.mesh, axis),
         parallelism=(Parallel(pipeline, axis.name),),
+    )
+
+
+@st.composite
+def _with_zero(draw: st.DrawFn, scheme: Scheme) -> Scheme:
+    """Gives a scheme a `zero` over two axes, often with a shared one, in any order."""
+    axes = Axis("zero_node", draw(st.integers(1, 3))), Axis("zero_chip", 2)
+    zero = Zero(stage=draw(st.integers(1, 3)))
+    clauses = [*scheme.parallelism, *(Parallel(zero, axis.name) for axis in axes)]
+    if partner := draw(st.sampled_from((None, Sequence(), Expert(experts=4)))):
+        clauses.append(Parallel(partner, "zero_chip"))
+    return dataclasses.replace(
+        scheme,
+        model=Transformer(layers=12, width=12, heads=2),
+        data=Text(batch=6 * 5184),
+        mesh=(*scheme.mesh, *axes),
+        parallelism=tuple(draw(st.permutations(clauses))),
     )
 
 

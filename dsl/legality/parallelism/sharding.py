@@ -64,16 +64,20 @@ def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
         # The members of an ensemble or a population are complete models.
         if inner and not isinstance(strategy, SeparateModels):
             inner_axis = inner[0].axis
-            advice = _advise_zero(scheme, inner)
+            advice = "put the replica axes first in `mesh`"
+            expected: str | None = f"`{inner_axis}` before `{axis.name}` in `mesh`"
+            if instead := _advise_zero(scheme, inner):
+                advice, expected = (
+                    f"{instead}; if their links are slower, {advice}",
+                    None,
+                )
             yield Finding(
                 "D091",
                 f"`{term_name(strategy)} over {axis.name}` shards a single replica, so "
                 f"it cannot enclose the replica axis `{inner_axis}`",
                 ("parallelism", axis.name),
-                expected=None
-                if advice
-                else f"`{inner_axis}` before `{axis.name}` in `mesh`",
-                help=advice or "put the replica axes first in `mesh`",
+                expected=expected,
+                help=advice,
                 labels=((("replicas", inner_axis), "replicas over the inner axis"),),
                 depends_on=(("mesh",),),
             )

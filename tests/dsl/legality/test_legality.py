@@ -287,7 +287,8 @@ def test_an_axis_has_one_role() -> None:
     laid = with_parts(parallelism=(Parallel(Tensor(), "a"),))
     assert codes(laid) == ["D041"]
     twice = (Parallel(Tensor(), "a"), Parallel(Zero(), "a"))
-    assert "D026" in codes(with_parts(parallelism=twice, replicas=()))
+    assert "D041" in codes(with_parts(parallelism=twice, replicas=()))
+    assert "D026" in codes(with_parts(parallelism=twice[:1] * 2, replicas=()))
 
 
 @pytest.mark.parametrize(

@@ -107,7 +107,10 @@ links = st.builds(
     st.lists(terms, min_size=1, max_size=3).map(tuple),
     st.just(NOWHERE),
 )
-strategies = st.builds(StrategySetting, names | calls(values), names, st.just(NOWHERE))
+more_axes = st.lists(names, max_size=2).map(tuple)
+strategies = st.builds(
+    StrategySetting, names | calls(values), names, st.just(NOWHERE), more_axes
+)
 includes = st.builds(Include, names, st.just(NOWHERE))
 statements = st.one_of(settings, includes, links, strategies)
 
@@ -204,7 +207,8 @@ class Writer:
         if isinstance(statement, Include):
             return format_key(statement)
         if isinstance(statement, StrategySetting):
-            return f"{self.value(statement.strategy)} over {statement.axis.text}"
+            axes = self.after_commas([axis.text for axis in statement.axes])
+            return f"{self.value(statement.strategy)} over {axes}"
         if isinstance(statement, LinkSetting):
             inner = self.after_commas([self.value(v) for v in statement.values])
         else:

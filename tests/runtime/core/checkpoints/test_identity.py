@@ -2,6 +2,7 @@ import dataclasses
 
 import pytest
 
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
     Asynchronous,
     Axis,
@@ -265,3 +266,48 @@ def test_a_changed_argument_is_shown_even_if_it_is_the_default():
     ]
     with pytest.raises(SetupError, match=r"saved digits\(batch = "):
         check_identity(now, saved)
+
+
+def describe_layout(mesh, strategies):
+    text = f"mesh {{ {mesh} }}; parallelism {{ {strategies} }}"
+    return describe_run(load_text(text)[0], "mesh", DATA)
+
+
+NODES = "node = 2; gpu = 2"
+INT8 = "zero(compression = int8)"
+EXPERTS = "zero over node; expert over gpu"
+SHARED_EXPERTS = "zero over node, gpu; expert over gpu"
+
+
+def test_both_strategies_of_a_shared_axis_are_recorded():
+    fields = describe_layout(NODES, SHARED_EXPERTS)["fields"]
+    assert {name: text for name, text in fields.items() if " over " in name} == {
+        "parallelism over node": "zero",
+        "parallelism over gpu": "expert",
+        "zero over gpu": "zero",
+    }
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_free"),
+    [
+        (("host = 3", "zero over host"), "zero over node, gpu", True),
+        (
+            ("host = 3", "zero over host"),
+            "zero over node, gpu; sequence over gpu",
+            True,
+        ),
+        (("node = 3", f"{INT8} over node"), f"{INT8} over node, gpu", True),
+        ((NODES, "zero over node, gpu"), f"{INT8} over node, gpu", False),
+        ((NODES, EXPERTS), SHARED_EXPERTS, True),
+        (("node = 3; gpu = 2", EXPERTS), SHARED_EXPERTS, False),
+        ((NODES, "zero over node, gpu"), SHARED_EXPERTS, False),
+    ],
+)
+def test_a_run_resumes_between_layouts_of_zero(before, after, is_free):
+    sides = describe_layout(*before), describe_layout(NODES, after)
+    for saved, current in (sides, sides[::-1]):
+        assert bool(check_identity(saved, current, may_change=True)) != is_free
+        notes = []
+        note_changes(saved, current, notes.append)
+        assert "rounding may differ" in notes[0]

@@ -47,6 +47,8 @@ def test_codecs_are_those_of_the_vocabulary(text):
         (REPLICAS + "}\nhardware { link c|", ["site", "chip"]),
         (REPLICAS + "}\nparallelism { zero(stage = 3) |", ["over"]),
         (REPLICAS + "}\nparallelism { zero(stage = 3) over |", ["site", "chip"]),
+        (REPLICAS + "}\nparallelism { zero(stage = 3) over site, |", ["chip"]),
+        (REPLICAS + "}\nparallelism { zero over site |", []),
         ("let a = 1\ntrain { steps = | }\nlet b = 2", ["a"]),
         (
             "train { steps = 5 |",
