@@ -37,7 +37,7 @@ def test_an_override_is_accepted_and_changes_the_scheme(command: str) -> None:
 
 
 def test_there_are_examples() -> None:
-    assert len(EXAMPLES) == 11
+    assert len(EXAMPLES) == 12
     assert len(OVERRIDES) == 11
 
 
