@@ -481,7 +481,9 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     peers = _join_peers() if jax.process_count() > 1 else ALONE
     folder = RunDirectory(out).checkpoints
     stacking = find_stacking(program.scheme, path=program.task.block_use.path)
-    reader = CheckpointReader(folder, peers=peers, stacking=stacking)
+    reader = CheckpointReader(
+        folder, peers=peers, stacking=stacking, padding=program.executables.padding
+    )
     state: State | None
     with suspend_user_mesh():
         if step is None:

@@ -13,6 +13,7 @@ axis. Each half is specialized to the set of exchanges that are due in a step.
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 import jax
@@ -35,6 +36,7 @@ from diamond.compiler.backend.compat import (
 )
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.parallelism.layers.fused_attention import declare_derivatives
+from diamond.compiler.parallelism.padding import find_padded_shape
 from diamond.compiler.passes.count_memory import list_gradient_tensors
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -174,7 +176,10 @@ class StepHalves:
         dims, tensors = [*sizes.values()], list_gradient_tensors(context.plan)
         if context.partition is not None:
             dims = [sizes[name] for name in context.plan.replica_axes]
-            tensors = [*context.plan.tensors]
+            tensors = [
+                replace(x, shape=find_padded_shape(x, sizes))
+                for x in context.plan.tensors
+            ]
         shapes = [jax.ShapeDtypeStruct((*dims, *t.shape), t.dtype) for t in tensors]
         gradients = context.frozen.drop_gradients(shapes)
         self.start_update_half(Lowering(context).abstract_state(), gradients, due, 0)

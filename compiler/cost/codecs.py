@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from diamond.compiler.cost.compute import count_value_bytes, find_slowdown
 from diamond.compiler.cost.machine import Machine
-from diamond.compiler.plan import Exchange, MeshAxis, Plan
+from diamond.compiler.plan import Exchange, MeshAxis, Plan, find_zero_codec_axis
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.scheme import Compression
 
@@ -104,9 +104,9 @@ def estimate_coding_seconds(plan: Plan, exchange: Exchange, machine: Machine) ->
 
 def estimate_zero_coding_seconds(plan: Plan, axis: MeshAxis, machine: Machine) -> float:
     """Returns the time a step of the codec that `zero` has over an axis, if any."""
-    if not isinstance(axis.strategy, vocabulary.Zero) or axis.size == 1:
+    if axis.zero is None or axis != find_zero_codec_axis(plan.axes):
         return 0.0
-    cost = find_codec_cost(axis.strategy.compression, axis.size)
+    cost = find_codec_cost(axis.zero.compression, axis.size)
     # A device encodes the gradients of all shards, and not only of its own.
     shards = sum(
         tensor.elements for tensor in plan.local_tensors if tensor.needs_gradient

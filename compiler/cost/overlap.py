@@ -117,7 +117,7 @@ def estimate_zero_overlap(
     """
     # Under a codec, `offload` or a pipeline, messages travel apart from their layers.
     is_plain = plan.offload == "none" and not plan.idle_shares
-    if machine.platform != "gpu" or axis.strategy != Zero(stage=3) or not is_plain:
+    if machine.platform != "gpu" or axis.zero != Zero(stage=3) or not is_plain:
         return 0.0
     cover = _COVERING_SHARE * compute
     return wire * cover / (wire + cover) if wire else 0.0

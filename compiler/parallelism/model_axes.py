@@ -7,14 +7,14 @@ device group for its collectives. Parameter dims are identified by logical names
 """
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.token_shares import TensorGroup
 from diamond.compiler.parallelism.sequence import SequenceGroup
 from diamond.compiler.parallelism.tensor import count_shards
-from diamond.compiler.plan import EXPERT_DIM, MeshAxis, TensorSpec
+from diamond.compiler.plan import EXPERT_DIM, MeshAxis
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.dsl import vocabulary
 
@@ -28,6 +28,7 @@ class ModelAxes(NamedTuple):
             embeddings need this group.
         expert: Splits the experts of mixture-of-experts layers.
         features: Splits the input columns and the matching rows of the first layer.
+        is_unpadded: As in the `MeshAxis` of `tensor`.
 
     Example:
         >>> axes = ModelAxes(tensor=DeviceGroup("chip", 2, "chip.tensor"))
@@ -41,26 +42,18 @@ class ModelAxes(NamedTuple):
     sequence: SequenceGroup | None = None
     expert: DeviceGroup | None = None
     features: DeviceGroup | None = None
+    is_unpadded: bool = False
 
     def local_size(self, name: str, size: int) -> int:
-        """Returns the per-device size of a dim, given its name and global size."""
+        """Returns a dim's per-device size with any padding, given its global size."""
         if name == EXPERT_DIM and self.expert is not None:
             return size // self.expert.size
         if name == FEATURES_DIM and self.features is not None:
             return size // self.features.size
         if self.tensor is not None:
-            return size // count_shards(name, size, self.tensor.size)
+            count = count_shards(name, size, self.tensor.size, self.is_unpadded)
+            return -(-size // count)
         return size
-
-    def sum_gradients(self, gradients: Any, tensors: Sequence[TensorSpec]) -> Any:
-        """Adds up the gradients of the devices that saw only some of the tokens."""
-        if self.sequence is not None:
-            gradients = self.sequence.sum(gradients)
-        if self.expert is None:
-            return gradients
-        # An expert's gradient is complete, since the all-to-all delivered all tokens.
-        is_expert = [self.expert.axis in tensor.axes for tensor in tensors]
-        return self.expert.sum_unsharded(gradients, is_expert)
 
     def row_group(self, input_dims: Sequence[str]) -> DeviceGroup | None:
         """Returns the group that splits a kernel with the named input dims."""
@@ -89,7 +82,8 @@ def find_model_axes(axes: Sequence[MeshAxis]) -> ModelAxes:
         # ZeRO and pipelines act outside the layers and need no entry here.
         match axis.strategy:
             case vocabulary.Tensor():
-                groups = groups._replace(tensor=TensorGroup(name, size, scope))
+                tensor = TensorGroup(name, size, scope)
+                groups = groups._replace(tensor=tensor, is_unpadded=axis.is_unpadded)
             case vocabulary.Sequence(method=method):
                 group = SequenceGroup(name, size, scope, method)
                 groups = groups._replace(sequence=group)

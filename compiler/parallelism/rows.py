@@ -71,9 +71,9 @@ from numpy.typing import NDArray
 
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
-from diamond.compiler.plan import MeshAxis, Plan, TableSpec, find_strategy_axis
+from diamond.compiler.plan import MeshAxis, Plan, TableSpec, list_zero_axes
 from diamond.compiler.plan.scopes import SCOPE
-from diamond.dsl.vocabulary import Rows, Zero
+from diamond.dsl.vocabulary import Rows
 
 # Batch key of `int32[devices, ...]`: the `Routes` of all tables, side by side.
 ROUTES = "diamond.routes"
@@ -330,7 +330,7 @@ class RowGroup:
                 rows = group.all_to_all(rows, 0, 0)
                 rows = jax.ops.segment_sum(rows, routes.places, table.owned)
             numbered = _add_numbers(routes.owned, rows)
-            if zero := find_strategy_axis(self._axes, Zero):
+            for zero in list_zero_axes(self._axes):
                 numbered = self._sum_rows(numbered, table, zero, np.ones(zero.size))
             if table.updated:
                 return numbered

@@ -48,22 +48,28 @@ large transformer models", arXiv 2205.05198, 2022, for the divided tokens.
 from diamond.dsl.vocabulary.parallelism import SHARDED_DIMS
 
 
-def count_shards(dim_name: str, dim_size: int, num_devices: int) -> int:
+def count_shards(
+    dim_name: str, dim_size: int, num_devices: int, is_unpadded: bool = False
+) -> int:
     """Returns how many shards tensor parallelism splits a parameter dim into.
 
     Args:
         dim_name: Logical name of the dim. Only names in `SHARDED_DIMS` are split.
         dim_size: Global size of the dim.
         num_devices: Size of the tensor axis.
+        is_unpadded: As in `MeshAxis`.
 
     Returns:
-        `num_devices` if the dim is shardable and divisible, otherwise 1.
+        `num_devices` if the dim is shardable and divisible, or is a vocabulary that can
+        be padded, otherwise 1.
 
     Example:
-        >>> count_shards("mlp", 8, num_devices=4)
-        4
+        >>> count_shards("mlp", 8, num_devices=4), count_shards("vocab", 50257, 4)
+        (4, 4)
         >>> count_shards("mlp", 6, 4), count_shards("embed", 8, 4)
         (1, 1)
     """
-    is_sharded = dim_name in SHARDED_DIMS and dim_size % num_devices == 0
+    # With fewer tokens, the last device could have only padding, and so no softmax.
+    may_pad = dim_name == "vocab" and dim_size >= num_devices**2 and not is_unpadded
+    is_sharded = dim_name in SHARDED_DIMS and (dim_size % num_devices == 0 or may_pad)
     return num_devices if is_sharded else 1

@@ -29,6 +29,7 @@ from diamond.compiler.exchange.payloads.sharded_sums import (
 )
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.padding import resize_array
 from diamond.compiler.parallelism.sharding import list_axes_within_layers
 from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import SCOPE
@@ -43,10 +44,17 @@ MatrixDims = tuple[Sequence[int], Sequence[int]]
 
 
 class _LocalDim(NamedTuple):
-    """A dim of a shard, with the mesh axes that cut it, outermost first."""
+    """A dim of a shard.
+
+    Attributes:
+        size: Its length in the shard.
+        axes: The mesh axes that cut it, outermost first.
+        length: Its length in the parameter, which has no padding.
+    """
 
     size: int
     axes: tuple[str, ...]
+    length: int
 
 
 _Side = tuple[_LocalDim, ...]  # The rows or the columns of a matrix.
@@ -139,12 +147,15 @@ class ParamLayout:
         merged: list[_LocalDim] = []
         for dim in dims:
             axes = self._sharded[path].cuts[dim] if path in self._sharded else ()
+            size, length = shard.shape[dim], self.get_whole_shape(path, shard)[dim]
             if merged and not axes:
-                merged[-1] = merged[-1]._replace(
-                    size=merged[-1].size * shard.shape[dim]
+                outer = merged.pop()
+                size, axes, length = (
+                    outer.size * size,
+                    outer.axes,
+                    outer.length * length,
                 )
-            else:
-                merged.append(_LocalDim(shard.shape[dim], axes))
+            merged.append(_LocalDim(size, axes, length))
         return tuple(merged)
 
     def _map_stack(
@@ -166,8 +177,10 @@ class ParamLayout:
         stack = jnp.pad(stack, [(0, num_zeros)] + [(0, 0)] * (stack.ndim - 1))
         for group, index in cuts:
             stack = _all_to_all(group, stack, split_dim=0, concat_dim=index)
-        num_rows = math.prod(stack.shape[1 : 1 + len(rows)])
-        stack = function(stack.reshape(len(stack), num_rows, -1)).reshape(stack.shape)
+        whole = resize_array(stack, tuple(dim.length for dim in (*rows, *columns)))
+        num_rows = math.prod(dim.length for dim in rows)
+        whole = function(whole.reshape(len(whole), num_rows, -1)).reshape(whole.shape)
+        stack = resize_array(whole, stack.shape)
         for group, index in reversed(cuts):
             stack = _all_to_all(group, stack, split_dim=index, concat_dim=0)
         return stack[:count]

@@ -11,6 +11,9 @@ that device i has accumulated over all microbatches:
 This is the first half of the all-reduce in
 `compiler/exchange/payloads/compressed_mean.py`. The second half is not needed because
 ZeRO all-gathers the updated parameters, uncompressed.
+
+If ZeRO has several axes, N is the size of the codec's. The gradients are first
+reduce-scattered over the others, uncompressed, and g_i is the result.
 """
 
 import math
@@ -38,14 +41,20 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 from diamond.compiler.exchange.registry import make_codec
 from diamond.compiler.exchange.wire import Wire, mesh_wire
 from diamond.compiler.parallelism.zero import (
+    ZeroCut,
     ZeroGroup,
     fill_buckets,
     make_zero_group,
+    scatter_padded,
     stack_shards,
 )
-from diamond.compiler.plan import MeshAxis, TensorSpec, to_local_tensor
+from diamond.compiler.plan import (
+    MeshAxis,
+    TensorSpec,
+    find_zero_codec_axis,
+    to_local_tensor,
+)
 from diamond.compiler.plan.scopes import name_strategy_scope
-from diamond.dsl import vocabulary
 
 _NO_GRADIENT = "not used by the optimizer"
 
@@ -69,12 +78,12 @@ class TensorBucket(NamedTuple):
 
     Attributes:
         indices: Leaf index of each tensor.
-        dims: Dim along which ZeRO shards each tensor.
+        cuts: How ZeRO shards each tensor.
         layout: Packing of one device's shards into a block-aligned vector.
     """
 
     indices: tuple[int, ...]
-    dims: tuple[int, ...]
+    cuts: tuple[ZeroCut, ...]
     layout: Bucket
 
 
@@ -85,7 +94,7 @@ class CompressedReduceScatter(NamedTuple):
         state_key: Key of the `ZeroCodecState` within the training state.
         zero: The ZeRO group, with its buckets restricted to uncompressed tensors.
         codec: Encoder and decoder for blocks of values.
-        wire: Collectives over the ZeRO axis.
+        wire: Collectives over the codec's axis, which is the last of ZeRO's.
         buckets: The tensors to compress.
         uncompressed: Leaf index of each other tensor, mapped to the reason for not
             compressing it.
@@ -131,9 +140,10 @@ class CompressedReduceScatter(NamedTuple):
             rng = make_rounding_key(
                 state.num_rounds, self.wire, bucket_index * self.wire.size
             )
-            with jax.named_scope(self.zero.scope):
+            sums = _sum_over_other_axes(gradients, bucket)
+            with jax.named_scope(self.zero.groups[-1].scope):
                 local_shards, residual = self._average_bucket(
-                    gradients, bucket, state.residuals[bucket_index], rng
+                    sums, bucket, state.residuals[bucket_index], rng
                 )
             residuals.append(residual)
             for index, shard in zip(bucket.indices, local_shards, strict=True):
@@ -144,15 +154,15 @@ class CompressedReduceScatter(NamedTuple):
 
     def _average_bucket(
         self,
-        gradients: Leaves,
+        sums: Leaves,
         bucket: TensorBucket,
         residual: jax.Array | None,
         rng: jax.Array | None,
     ) -> tuple[Leaves, jax.Array | None]:
         """Returns this device's shards of a bucket, and the new residual."""
         stacks = [
-            stack_shards(gradients[index], dim, self.wire.size)
-            for index, dim in zip(bucket.indices, bucket.dims, strict=True)
+            stack_shards(x, cut.dim, self.wire.size)
+            for x, cut in zip(sums, bucket.cuts, strict=True)
         ]
         # One row per owner, padded to a block boundary so no block spans two owners.
         rows = jax.vmap(lambda shards: pack(shards, bucket.layout))(stacks)
@@ -172,6 +182,8 @@ class CompressedReduceScatter(NamedTuple):
     def equations(self) -> Iterator[str]:
         """Yields the update rule as lines of text for `Program.explain`."""
         sent = "C(g + e)" if self.codec.feedback else "C(g)"
+        for group in self.zero.groups[:-1]:
+            yield f"g <- this device's shard of mean over {group.axis} of g"
         yield self.codec.equation
         yield f"g <- this device's shard of mean over {self.wire.axis} of {sent}"
         if self.codec.feedback:
@@ -184,6 +196,18 @@ class CompressedReduceScatter(NamedTuple):
         if reasons:
             num_compressed = sum(len(bucket.indices) for bucket in self.buckets)
             yield describe_uncompressed(reasons, num_compressed + len(reasons))
+
+
+def _sum_over_other_axes(gradients: Leaves, bucket: TensorBucket) -> Leaves:
+    """Pads a bucket's gradients, and reduce-scatters them up to the codec's axis."""
+    pairs = zip(bucket.indices, bucket.cuts, strict=True)
+    padded = [cut.pad(gradients[index]) for index, cut in pairs]
+    if not (groups := bucket.cuts[0].groups[:-1]):
+        return padded
+    # Each is sent alone, since packing them would copy a whole layer's gradients.
+    dims = (cut.dim for cut in bucket.cuts)
+    sums = zip(padded, dims, strict=True)
+    return [scatter_padded([x], [dim], groups)[0] for x, dim in sums]
 
 
 def make_compressed_reduce_scatter(
@@ -201,6 +225,7 @@ def make_compressed_reduce_scatter(
         The reduce-scatter, or None if no axis uses ZeRO with compression.
 
     Example:
+        >>> from diamond.dsl import vocabulary
         >>> zero = vocabulary.Zero(compression=vocabulary.Int8(block=4))
         >>> host = MeshAxis("host", 2, strategy=zero)
         >>> specs = [
@@ -211,27 +236,27 @@ def make_compressed_reduce_scatter(
         >>> [bucket.indices for bucket in compressed.buckets], compressed.uncompressed
         ([(0,)], {1: 'with pieces smaller than a block of 4'})
     """
-    axis = next(filter(is_compressed_zero, axes), None)
+    axis = find_zero_codec_axis(axes)
     if axis is None:
         return None
-    zero = make_zero_group(axis, tensors)
-    assert isinstance(axis.strategy, vocabulary.Zero)
-    codec = make_codec(axis.strategy.compression)
-    excluded = getattr(axis.strategy.compression, "exclude", ())
+    zero = make_zero_group(axes, tensors)
+    assert zero is not None and axis.zero is not None
+    codec = make_codec(axis.zero.compression)
+    excluded = getattr(axis.zero.compression, "exclude", ())
     axis_sizes = {a.name: a.size for a in axes}
     shards = [to_local_tensor(tensor, axis_sizes) for tensor in tensors]
     uncompressed = _select_uncompressed(shards, zero, codec, excluded)
 
     # The codec has a bucket for each layer at every stage. Checkpoints hold a residual
     # for each bucket, in this order.
-    sharded = [index for index, dim in enumerate(zero.dims) if dim is not None]
     buckets = []
-    for bucket in fill_buckets(tensors, sharded, by_layer=True):
+    for bucket in fill_buckets(tensors, zero.cuts, by_layer=True):
         indices = tuple(index for index in bucket if index not in uncompressed)
         if indices:
             shapes = tuple(shards[index].shape for index in indices)
             layout = make_bucket(shapes, block=codec.block)
-            buckets.append(TensorBucket(indices, zero.get_dims(indices), layout))
+            cuts = tuple(zero.cuts[index] for index in indices)
+            buckets.append(TensorBucket(indices, cuts, layout))
     rest = (tuple(i for i in bucket if i in uncompressed) for bucket in zero.buckets)
     replica_axes = tuple((a.name, a.size) for a in axes if a.holds_replicas)
     return CompressedReduceScatter(
@@ -262,17 +287,9 @@ def _select_uncompressed(
 
     shard_codec = codec._replace(skip_reason=skip_reason)
     uncompressed = find_uncompressed(shards, shard_codec, excluded)
-    uncompressed |= {i: "replicated" for i, dim in enumerate(zero.dims) if dim is None}
+    uncompressed |= {i: "replicated" for i, x in enumerate(zero.cuts) if x.dim is None}
     for index, shard in enumerate(shards):
         # XLA eliminates an unused gradient, but a residual would keep it alive.
         if not shard.needs_gradient:
             uncompressed[index] = _NO_GRADIENT
     return uncompressed
-
-
-def is_compressed_zero(axis: MeshAxis) -> bool:
-    """Whether `axis` uses ZeRO with gradient compression on more than one device."""
-    strategy = axis.strategy
-    if not isinstance(strategy, vocabulary.Zero) or axis.size == 1:
-        return False
-    return not isinstance(strategy.compression, vocabulary.NoCompression)

@@ -13,14 +13,24 @@ from typing import Any
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.dsl.legality.timeline import iter_stretches, sort_replicas
-from diamond.dsl.vocabulary import Coded, Ensemble, Expert, Population, Quorum, Scheme
+from diamond.dsl.vocabulary import (
+    Coded,
+    Ensemble,
+    Expert,
+    Population,
+    Quorum,
+    Scheme,
+    Zero,
+)
 from diamond.dsl.vocabulary.queries import site_hardware
 from diamond.dsl.vocabulary.queries.experts import find_experts, find_own_experts
 from diamond.dsl.vocabulary.queries.roles import (
     count_unit_rows,
     find_person_column,
     find_site_axis,
+    is_shared_axis,
     iter_strategies,
+    list_dividing_clauses,
 )
 
 
@@ -96,7 +106,8 @@ def make_mesh_axes(
         True
     """
     site_axis = find_site_axis(scheme)
-    strategies = {block.axis: block.strategy for block in scheme.parallelism}
+    zeros = {axis.name: zero for axis, zero in iter_strategies(scheme, Zero)}
+    strategies = {each.axis: each.strategy for each in list_dividing_clauses(scheme)}
     # Gradient coding tolerates s stragglers by giving s + 1 replicas the same data.
     repeats = {
         block.axis: block.redundancy.stragglers + 1
@@ -123,6 +134,7 @@ def make_mesh_axes(
             has_quorum=axis.name in quorum_axes,
             **describe_axis_link(scheme, axis.name),
             strategy=strategies.get(axis.name),
+            shared_zero=zeros[axis.name] if is_shared_axis(scheme, axis.name) else None,
             examples=site_examples if axis == site_axis else (),
             repeats=repeats.get(axis.name, 1),
         )

@@ -106,7 +106,8 @@ def count_collectives(
         )
         owned = to_shapes(plan.local_tensors)
         of_update += _trace_collectives(plan, model.to_stored, owned)
-        model = replace(model, axes=tuple(a for a in axes if a not in partition.axes))
+        manual = tuple(axis for axis in axes if axis not in partition.axes)
+        model = replace(model, axes=manual, update_axes=())
         if is_local and all(axis.holds_replicas for axis in model.axes):
             return (*placeholders, *_group_traffic(plan, of_update))
         num_shards = math.prod(a.size for a in partition.axes if a.splits_batch)

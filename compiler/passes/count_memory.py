@@ -18,17 +18,15 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.wire import MessageRecorder
-from diamond.compiler.parallelism.sharding import drop_gathered_axes
-from diamond.compiler.parallelism.zero_compressed import (
-    is_compressed_zero,
-    make_compressed_reduce_scatter,
-)
+from diamond.compiler.parallelism.sharding import drop_gathered_axes, find_full_tensor
+from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import (
     IN_HOST_MEMORY,
     MemoryItem,
     Plan,
     TensorSpec,
+    find_zero_codec_axis,
     to_local_tensor,
 )
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
@@ -64,10 +62,11 @@ def list_stored_tensors(plan: Plan) -> list[TensorSpec]:
 
 def list_gradient_tensors(plan: Plan) -> list[TensorSpec]:
     """Returns the shape of each parameter's gradient as one device computes it."""
-    # A compressed reduce-scatter encodes the full local gradient, so that axis does not
-    # reduce gradient memory.
-    sizes = {a.name: 1 if is_compressed_zero(a) else a.size for a in plan.axes}
-    return plan.cut_tables(to_local_tensor(tensor, sizes) for tensor in plan.tensors)
+    # A compressed reduce-scatter takes the full local gradient, so ZeRO does not reduce
+    # the gradients' memory.
+    if find_zero_codec_axis(plan.axes):
+        return plan.cut_tables(find_full_tensor(x, plan.axes) for x in plan.tensors)
+    return plan.cut_tables(plan.local_tensors)
 
 
 def _count_model_state(plan: Plan, dtype: np.dtype[Any]) -> Iterator[MemoryItem]:

@@ -16,7 +16,7 @@ from diamond.compiler.step.lookups import count_lookups, select_tables
 from diamond.compiler.step.task import BatchShapes, Task, make_zeros, resize_batch
 from diamond.dsl.legality.finding import format_near_multiples
 from diamond.dsl.legality.parallelism.rows import OPTIMIZER_ADVICE, find_row_exchanges
-from diamond.dsl.vocabulary import Rows, Scheme, Zero
+from diamond.dsl.vocabulary import Rows, Scheme
 from diamond.dsl.vocabulary.parallelism import MAX_ROWS
 
 
@@ -35,7 +35,7 @@ def place_tables(
     exchanges = find_row_exchanges(scheme)
     synchronous = tuple(exchanges or ())
     weighted = tuple(a for a, x in (exchanges or {}).items() if x.weights != "equal")
-    zero = [a.size for a in plan.axes if isinstance(a.strategy, Zero)]
+    zero = [axis.size for axis in plan.axes if axis.zero]
     copies = math.prod(zero + [plan.axis(name).size for name in synchronous])
     paths = select_tables(task.tables, axis.strategy)
     microbatch = resize_batch(batch_shard, plan.accumulate, 1)

@@ -120,6 +120,9 @@ def plan_scheme(
     check_random_codecs(scheme)
     batch_size = next(iter(batch_shapes.values())).shape[0]
     plan = begin_plan(scheme, batch_size, task.site_examples)
+    if task.is_unpadded:
+        axes = (replace(axis, is_unpadded=True) for axis in plan.axes)
+        plan = replace(plan, axes=tuple(axes))
     plan = follow_rate(plan, task.optimizer_traits.learning_rate)
     batch_shard = _shard_examples(plan, batch_shapes)
     check_consolidation(plan.axes, task, batch_shapes)

@@ -39,8 +39,8 @@ def _write_step(plan: Plan) -> Iterator[str]:
     if reduce_scatter is not None:
         yield from reduce_scatter.equations()
     else:
-        for axis in plan.axes:
-            if isinstance(axis.strategy, vocabulary.Zero):
+        for axis in reversed(plan.axes):
+            if axis.zero:
                 yield f"g <- this device's shard of mean over {axis.name} of g"
     yield from _write_exchanges(exchanges, "gradients")
 

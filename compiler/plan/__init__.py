@@ -19,7 +19,9 @@ from diamond.compiler.plan.axes import MeshAxis as MeshAxis
 from diamond.compiler.plan.axes import TableSpec as TableSpec
 from diamond.compiler.plan.axes import TensorSpec as TensorSpec
 from diamond.compiler.plan.axes import find_strategy_axis as find_strategy_axis
+from diamond.compiler.plan.axes import find_zero_codec_axis as find_zero_codec_axis
 from diamond.compiler.plan.axes import iter_strategy_axes as iter_strategy_axes
+from diamond.compiler.plan.axes import list_zero_axes as list_zero_axes
 from diamond.compiler.plan.axes import to_local_tensor as to_local_tensor
 from diamond.compiler.plan.exchanges import APPLY_PENDING as APPLY_PENDING
 from diamond.compiler.plan.exchanges import CORRECT_DRIFT as CORRECT_DRIFT

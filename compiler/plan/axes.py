@@ -2,7 +2,8 @@
 
 *Axis* always refers to the device mesh and *dim* to a tensor. A mesh axis either holds
 replicas of the model or has a *strategy* (ZeRO, tensor, pipeline, ...) that splits one
-replica across its devices. A *member* is one index along an axis, together with all the
+replica across its devices. ZeRO may have several axes, and may share those of
+`sequence` and `expert`. A *member* is one index along an axis, together with all the
 devices of the inner axes at that index.
 """
 
@@ -44,6 +45,10 @@ class MeshAxis:
             contribute to a later round.
         relay: The slowest member's rates up and down, and its latency, on the way
             through a coordinator. Empty if `bandwidth` and `latency` say the same.
+        shared_zero: ZeRO's settings, if it shards the state along an axis on which
+            another `strategy` divides the work.
+        is_unpadded: Whether a parameter stays whole if the devices divide no dim of it,
+            as in a run that began before format 7.
     """
 
     name: str
@@ -56,6 +61,15 @@ class MeshAxis:
     repeats: int = 1
     has_quorum: bool = False
     relay: tuple[float, ...] = ()
+    shared_zero: vocabulary.Zero | None = None
+    is_unpadded: bool = False
+
+    @property
+    def zero(self) -> vocabulary.Zero | None:
+        """ZeRO's settings, if it shards the state along the axis."""
+        if isinstance(self.strategy, vocabulary.Zero):
+            return self.strategy
+        return self.shared_zero
 
     @property
     def holds_replicas(self) -> bool:
@@ -95,13 +109,41 @@ def find_strategy_axis(
     return next((axis for axis, _ in iter_strategy_axes(axes, strategy)), None)
 
 
+def find_zero_codec_axis(axes: Sequence[MeshAxis]) -> MeshAxis | None:
+    """Returns the axis over which ZeRO compresses gradients, if it has a codec.
+
+    That is the outermost one that it does not share, whose link is the slowest.
+    """
+    for axis, zero in iter_strategy_axes(axes, vocabulary.Zero):
+        if zero.compression != vocabulary.NoCompression():
+            return axis
+    return None
+
+
+def list_zero_axes(axes: Sequence[MeshAxis]) -> tuple[MeshAxis, ...]:
+    """Returns ZeRO's axes that are larger than 1, in the order in which it sums.
+
+    Each sum leaves a device a smaller shard to send, so the innermost axis is first.
+    A codec encodes the sums over all other axes, so its own is last.
+
+    Example:
+        >>> zero = vocabulary.Zero()
+        >>> axes = MeshAxis("node", 3, strategy=zero), MeshAxis("gpu", 8, strategy=zero)
+        >>> [axis.name for axis in list_zero_axes(axes)]
+        ['gpu', 'node']
+    """
+    codec_axis = find_zero_codec_axis(axes)
+    inner_first = [axis for axis in reversed(axes) if axis.zero and axis.size > 1]
+    return tuple(sorted(inner_first, key=lambda axis: axis == codec_axis))
+
+
 @dataclass(frozen=True, slots=True)
 class TensorSpec:
     """Static description of a parameter or another array of the training state.
 
     Attributes:
         path: Pytree keys joined by `/`, e.g. `blocks/0/mlp/w`.
-        shape: Global (unsharded) shape.
+        shape: Global (unsharded) shape, without the padding of its shards.
         dtype: NumPy dtype name, e.g. `float32`.
         dims: Logical name of each dim, e.g. `("embed", "mlp")`. Empty if unknown.
         cuts: For each dim, the mesh axes that shard it, outermost first, like a
@@ -186,7 +228,7 @@ def to_local_tensor(tensor: TensorSpec, axis_sizes: Mapping[str, int]) -> Tensor
     """Returns the spec of the shard that a single device holds.
 
     Args:
-        tensor: Global spec. Each sharded dim must be divisible by its shard count.
+        tensor: Global spec. A dim that its devices do not divide is padded at its end.
         axis_sizes: Size of each mesh axis, by name.
 
     Returns:
@@ -194,15 +236,14 @@ def to_local_tensor(tensor: TensorSpec, axis_sizes: Mapping[str, int]) -> Tensor
 
     Example:
         >>> tensor = TensorSpec("w", (8, 6), "float32", cuts=((), ("chip",)))
-        >>> to_local_tensor(tensor, {"chip": 2}).shape
-        (8, 3)
+        >>> [to_local_tensor(tensor, {"chip": size}).shape for size in (2, 4)]
+        [(8, 3), (8, 2)]
     """
     if not tensor.cuts:
         return tensor
     shard_counts = [
         math.prod(axis_sizes[axis] for axis in axes) for axes in tensor.cuts
     ]
-    shape = tuple(
-        size // count for size, count in zip(tensor.shape, shard_counts, strict=True)
-    )
+    sizes = zip(tensor.shape, shard_counts, strict=True)
+    shape = tuple(-(-size // count) for size, count in sizes)
     return replace(tensor, shape=shape, cuts=())

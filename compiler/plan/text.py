@@ -35,12 +35,15 @@ _KEYWORD_BY_FIELD = {
     "equations": "equation",
 }
 # Fields that are serialized in Diamond source syntax, e.g. "local(every = 8)".
-_TERM_FIELDS = ("centralization", "consistency", "compression", "strategy", "optimizer")
+_TERM_FIELDS = (
+    *("centralization", "consistency", "compression"),
+    *("strategy", "shared_zero", "optimizer"),
+)
 # Written only if set, as for an adaptive period, a private run or a pipeline.
 _RARE_FIELDS = (
     *("course", "example_clip", "person_rows", "skip_spikes"),
     *("idle_shares", "stage_blocks", "balance", "values_per_byte", "relay"),
-    *("sent_shapes", "has_own_correction"),
+    *("sent_shapes", "has_own_correction", "shared_zero", "is_unpadded"),
 )
 
 

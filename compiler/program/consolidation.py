@@ -85,15 +85,16 @@ class Consolidation:
 
     def accept_dims(self, measure: MeasureFn) -> MeasureFn:
         """Makes `measure` accept the result of `run` with or without `keeps_dims`."""
-        shapes = {t.path: t.shape for t in find_frozen_tensors(self._context.plan)}
-        if not (shapes and self._dims):
+        ranks = {t.path: len(t.shape) for t in find_frozen_tensors(self._context.plan)}
+        if not (ranks and self._dims):
             return measure  # JAX then shares its executable between programs.
 
         def drop_dims(path: Any, x: jax.Array) -> jax.Array:
             name = jax.tree_util.keystr(path, simple=True, separator="/")
-            if name not in shapes:
+            if name not in ranks:
                 return x
-            return x.reshape(x.shape[: self._num_member_dims] + shapes[name])
+            shape = x.shape[x.ndim - ranks[name] :]
+            return x.reshape(x.shape[: self._num_member_dims] + shape)
 
         return lambda params, batch: measure(
             jax.tree.map_with_path(drop_dims, params), batch

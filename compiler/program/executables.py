@@ -59,6 +59,7 @@ class Executables:
         initializer: Makes the initial state.
         frozen: The parameters that no step changes, donates or copies.
         base: Their arrays, while `hold_base` keeps them.
+        padding: Converts between the true shapes of parameters and the state's.
         average: Maintains a running average of the parameters. None if not configured.
         periods: Chooses the periods of the exchanges, between steps.
         population: The mesh axis of a population, or None.
@@ -85,11 +86,14 @@ class Executables:
         self.eval_shardings = context.make_shardings(specs.for_evaluation(batch_shapes))
         self.initializer = Initializer(context, self._lowering)
         frozen = self.frozen = context.frozen
+        padding = self.padding = context.padding
         self._consolidation = Consolidation(context)
         self.average: ParameterAverage | None = None
         if plan.average_decay is not None:
             shardings = context.make_shardings(specs.owned)
-            self.average = ParameterAverage(plan.average_decay, shardings, frozen)
+            self.average = ParameterAverage(
+                plan.average_decay, shardings, frozen, padding=padding
+            )
         self.periods = make_periods(plan, mesh, specs.metrics)
         measure = make_mesh_measure(context, self.platform == "cpu")
         self.measure = jax.jit(
@@ -126,7 +130,7 @@ class Executables:
         keeps_dims: bool = False,
         equal_axis: str | None = None,
     ) -> Params:
-        """Averages the replicas into one model, sharded like a single replica.
+        """Averages the replicas into one model, sharded and padded like a replica.
 
         Uses the running parameter average if `state` has one. Non-parameter variables
         such as batch statistics are merged into the returned tree. With `keeps_dims`,
@@ -135,11 +139,13 @@ class Executables:
         """
         params = state.params
         if isinstance(state, State) and state.average is not None:
-            params = state.average
+            params = self.padding.to_stored(state.average)
         elif self._context.task.optimizer_traits.has_eval_params:
             trained, frozen = self.frozen.split(params)
-            trained = compute_eval_params(trained, state.optimizer)
-            params = self.frozen.join(trained, frozen)
+            trained = compute_eval_params(
+                self.padding.to_owned(trained), state.optimizer
+            )
+            params = self.frozen.join(self.padding.to_stored(trained), frozen)
             equal_axis = None  # Equal replicas may have different optimizers.
         return self._consolidation.run(params, state.variables, keeps_dims, equal_axis)
 
@@ -249,7 +255,7 @@ class Executables:
                 assemble_local_shards(x), x.addressable_shards[0].device
             )
 
-        return jax.tree.map(place, params)
+        return jax.tree.map(place, self.padding.to_true(params))
 
     def is_compiled(self, due: DueExchanges) -> bool:
         """Whether `run` can execute this step without compiling."""

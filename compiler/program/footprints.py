@@ -210,7 +210,7 @@ def _count_at_site(context: StepContext, shapes: BatchShapes, count: CountFn) ->
 
 def _trace_sharded_model(context: StepContext) -> Any:
     """Returns the sharded shapes of the model that the whole mesh evaluates."""
-    model = trace_model(context.task)
+    model = context.padding.to_stored(trace_model(context.task))
     if members := find_member_axis(context.plan.axes):
         model = jax.tree.map(lambda x: x.update(shape=(members.size, *x.shape)), model)
     return add_shardings(model, find_model_specs(context), context.mesh)

@@ -87,7 +87,9 @@ class Initializer:
         ]
         shardings = jax.tree.leaves(self._state_shardings.params)
         for i in sorted(self._frozen.indices):
-            shape = (*replicas, *self._context.plan.tensors[i].shape)
+            # An ensemble's members have a dim already, which is among the replicas'.
+            first = leaves[i].ndim - len(self._context.plan.tensors[i].shape)
+            shape = (*replicas, *leaves[i].shape[first:])
             leaves[i] = reshape_shards(leaves[i], shape, shardings[i])
         _, frozen = self._frozen.split(jax.tree.unflatten(treedef, leaves))
         return self._frozen.join_state(arrays, frozen)
@@ -108,7 +110,7 @@ class Initializer:
         )
 
     def init_selected(self, paths: Collection[str], key: jax.Array) -> dict[str, Any]:
-        """Returns some initial parameters by their paths, and allocates no others."""
+        """Returns some initial, padded parameters by path, and allocates no others."""
         order = [tensor.path for tensor in self._context.plan.tensors]
         targets = dict(
             zip(order, jax.tree.leaves(self._trace_params(key)), strict=True)

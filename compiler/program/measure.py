@@ -175,6 +175,7 @@ def _measure_partitioned(context: StepContext, model: Params, batch: Batch) -> M
         shardings = context.make_shardings(specs)
         return measure(model, jax.lax.with_sharding_constraint(dict(part), shardings))
 
+    model = context.padding.to_true(model)
     return _measure_in_turn(measure_spread, count_parts(context, batch), model, batch)
 
 

@@ -17,6 +17,8 @@ from diamond.compiler.backend.compat import make_abstract_mesh
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
+from diamond.compiler.parallelism.padding import find_padded_shape, resize_array
+from diamond.compiler.parallelism.sharding import drop_zero_axes
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_blocks
 from diamond.compiler.plan import IN_HOST_MEMORY, ON_HOST, TEMPORARIES, MemoryItem, Plan
 from diamond.compiler.plan.plan import DueExchanges, list_step_variants
@@ -51,7 +53,7 @@ from diamond.compiler.step.offload.turns import (
     move_tree,
 )
 from diamond.compiler.step.parameter_average import ParameterAverage
-from diamond.compiler.step.state import State, StateArrays
+from diamond.compiler.step.state import State, StateArrays, make_param_specs
 from diamond.compiler.step.task import (
     Batch,
     BatchShapes,
@@ -60,7 +62,6 @@ from diamond.compiler.step.task import (
     Task,
     resize_batch,
 )
-from diamond.compiler.step.xla_partition import keep_axes
 
 
 class _StepInTurns(AbstractStep):
@@ -249,7 +250,7 @@ class StreamedExecutables(OffloadedExecutables):
 
     def place_locally(self, params: Params) -> Params:
         """Leaves the parameters on the host, from where each layer comes in turn."""
-        return jax.tree.map(assemble_local_shards, params)
+        return self.padding.to_true(jax.tree.map(assemble_local_shards, params))
 
     def consolidate(
         self, state: StateArrays | State, *, equal_axis: str | None = None, **_: Any
@@ -306,18 +307,18 @@ def cut_mesh_measure(context: StepContext, whole: Any) -> tuple[Any, PartitionSp
     Each takes one microbatch at a time, inside a `shard_map` as in a step's turns. If
     it cannot, XLA's partitioner shards `whole`, the result of `cut_measure`.
     """
-    if not is_measured_by_device(context) or find_member_axis(context.plan.axes):
-        sections = [partial(_map_section, context, section) for section in whole]
-        return sections, context.specs.eval_batch
-    task, zero, names = context.task, context.model.zero, context.mesh.axis_names
+    task, names = context.task, context.mesh.axis_names
     path = task.block_use.path
     shapes = lift_blocks(trace_model(task), path)
-    # A section is given its layers whole along ZeRO's axis, so XLA gathers them for it.
-    kept = frozenset(names) - {zero and zero.axis}
-    specs = keep_axes(select_block(find_model_specs(context), 0, path), kept)
+    if not is_measured_by_device(context) or find_member_axis(context.plan.axes):
+        true = select_block(shapes, 0)
+        sections = [partial(_map_section, context, section, true) for section in whole]
+        return sections, context.specs.eval_batch
+    # A section is given its layers whole along ZeRO's axes, so XLA gathers them for it.
+    full, specs = (select_block(x, 0, path) for x in _describe_gathered(context))
     local = jax.tree.map(
         lambda x, sharding: x.update(shape=sharding.shard_shape(x.shape)),
-        select_block(shapes, 0),
+        full,
         context.make_shardings(specs),
     )
     one = Sections(make_device_measure(context), local, len(shapes[BLOCKS]), path)
@@ -337,6 +338,7 @@ def cut_mesh_measure(context: StepContext, whole: Any) -> tuple[Any, PartitionSp
         )
         if context.plan.precision == "bf16" and not task.measures_unrounded:
             layers = round_to_bf16(layers)
+        layers = _resize_layers(layers, full)
         in_specs = (
             {name: specs[name] for name in layers},
             PartitionSpec(),
@@ -349,14 +351,36 @@ def cut_mesh_measure(context: StepContext, whole: Any) -> tuple[Any, PartitionSp
     return [embed, block, partial(run, one.head, context.specs.eval_batch)], activations
 
 
+def _describe_gathered(context: StepContext) -> tuple[Params, Params]:
+    """Returns the shapes and the specs of a model that ZeRO has gathered."""
+    plan, params = context.plan, context.task.abstract_params()
+    tensors = [drop_zero_axes(tensor, plan.axes) for tensor in plan.tensors]
+    leaves, treedef = jax.tree.flatten(params)
+    shapes = [
+        resize_array(x, find_padded_shape(tensor, plan.axis_sizes))
+        for x, tensor in zip(leaves, tensors, strict=True)
+    ]
+    return (
+        join_trees(trace_model(context.task), jax.tree.unflatten(treedef, shapes)),
+        join_trees(find_model_specs(context), make_param_specs(params, (), tensors)),
+    )
+
+
+def _resize_layers(layers: Params, shapes: Params) -> Params:
+    """Removes the padding that `shapes` lacks from some of a model's layers."""
+    own = {name: shapes[name] for name in layers}
+    return jax.tree.map(lambda x, like: resize_array(x, like.shape), layers, own)
+
+
 def _map_section(
     context: StepContext,
     section: Any,
+    shapes: Params,
     layers: Params,
     x: Any,
     batch: Batch,
     *index: Any,
 ) -> Any:
     """Applies a section to each microbatch, and leaves its sharding to XLA."""
-    count = count_parts(context, batch)
+    count, layers = count_parts(context, batch), _resize_layers(layers, shapes)
     return map_microbatches(lambda *a: section(layers, *a, *index), count, x, batch)

@@ -193,7 +193,7 @@ class Program:
         return agreement.course if agreement else ()
 
     def _place(self, state: State) -> State:
-        return place_state(state, lambda: self.abstract_state)
+        return place_state(state, lambda: self.abstract_state, self.executables.padding)
 
     def _flatten(self, batch: Any, subject: str) -> dict[str, Any]:
         refuse_tracers(jax.tree.leaves(batch))
@@ -276,7 +276,8 @@ class Program:
         return accept_old_keys(exported, stackings)
 
     def _average_replicas(self, state: State) -> Params:
-        return move_tree(self.executables.consolidate(self._place(state)), DEVICE)
+        params = move_tree(self.executables.consolidate(self._place(state)), DEVICE)
+        return self.executables.padding.to_true(params)
 
     @_in_own_precision
     def local_params(self, state: State, *, equal_axis: str | None = None) -> Params:
@@ -293,7 +294,8 @@ class Program:
             ValueError: If the local devices do not hold a complete replica.
         """
         params = self.executables.consolidate(self._place(state), equal_axis=equal_axis)
-        return widen_frozen(self.plan, jax.tree.map(assemble_local_shards, params))
+        params = jax.tree.map(assemble_local_shards, params)
+        return widen_frozen(self.plan, self.executables.padding.to_true(params))
 
     @_in_own_precision
     def model(self, state: State, member: int | None = None) -> Any:
@@ -337,7 +339,7 @@ class Program:
         # Only loose axes, along which replicas may differ, have a dim in the state.
         index = tuple(int(rank) for rank, axis in pairs if axis.is_loose)
         params = jax.tree.map(lambda leaf: np.asarray(leaf)[index], state.params)
-        return widen_frozen(self.plan, params)
+        return widen_frozen(self.plan, self.executables.padding.to_true(params))
 
     def evaluate(self, state: State, data: Any) -> dict[str, float]:
         """Computes the task's metrics for the replica-averaged model.

@@ -1,22 +1,25 @@
 """Accepts a training state that the user has saved and loaded in any way."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import jax
 import numpy as np
 from jax.sharding import NamedSharding
 
+from diamond.compiler.parallelism.padding import Padding, resize_array
 from diamond.compiler.step.offload.turns import HOST, move
 from diamond.compiler.step.state import State
 
 
-def place_state(state: Any, get_target: Callable[[], State]) -> State:
+def place_state(state: Any, get_target: Callable[[], State], padding: Padding) -> State:
     """Returns the state on the program's devices, copying it there if it is not.
 
     Args:
         state: A `State` of the program, of NumPy arrays, or of arrays on one device.
         get_target: Returns `Program.abstract_state`, which takes a trace.
+        padding: That of the program. Arrays from the host may have their true shapes.
 
     Raises:
         ValueError: If the state is not one of this program, or has been donated.
@@ -44,7 +47,9 @@ def place_state(state: Any, get_target: Callable[[], State]) -> State:
             "this state has other parts than the program's: compile the scheme, model "
             "and optimizer that it was saved with"
         )
-    placed: State = jax.tree.map_with_path(_place_array, target, state)
+    placed: State = jax.tree.map_with_path(
+        partial(_place_array, padding), target, state
+    )
     return placed._replace(step=step)
 
 
@@ -63,7 +68,9 @@ def _is_on_mesh(leaf: Any) -> bool:
     return isinstance(leaf, jax.Array) and isinstance(leaf.sharding, NamedSharding)
 
 
-def _place_array(path: Any, target: jax.ShapeDtypeStruct, leaf: Any) -> jax.Array:
+def _place_array(
+    padding: Padding, path: Any, target: jax.ShapeDtypeStruct, leaf: Any
+) -> jax.Array:
     assert target.sharding is not None
     if _is_on_mesh(leaf):
         # It may come from a program with another `offload`.
@@ -75,8 +82,10 @@ def _place_array(path: Any, target: jax.ShapeDtypeStruct, leaf: Any) -> jax.Arra
     is_weight = path[0].name in ("params", "average")
     if is_weight and (array.dtype.name, target.dtype.name) == ("float32", "bfloat16"):
         array = array.astype(target.dtype)
+    name = jax.tree_util.keystr(path, simple=True, separator="/")
+    if array.shape == padding.find_true_shape(name, target.shape):
+        array = resize_array(array, target.shape)
     if (array.shape, array.dtype) != (target.shape, target.dtype):
-        name = jax.tree_util.keystr(path, simple=True, separator="/")
         raise ValueError(
             f"`{name}` of this state is {array.dtype}{list(array.shape)}, but the "
             f"program has {target.dtype}{list(target.shape)}: compile the scheme and "

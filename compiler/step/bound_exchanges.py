@@ -33,6 +33,7 @@ from diamond.compiler.exchange.registry import (
 )
 from diamond.compiler.exchange.wire import Wire, WireFactory, mesh_wire
 from diamond.compiler.optimizers.build import build_outer_optimizer
+from diamond.compiler.parallelism.padding import clear_padding, find_padded_shape
 from diamond.compiler.parallelism.sharding import (
     compute_global_indices,
     list_axes_within_layers,
@@ -148,12 +149,15 @@ def bind_exchange(
     is_last_fragment = all(index <= exchange.fragment for index in fragments)
     rule = bind_rule(plan, agreement, context)
     mixer = add_moment_patterns(_bind_mixer(agreement, rule, context), exchange)
+    mixer = mix_by_layer(mixer, plan, exchange.leaves)
+    if rule.list_sent is None:  # Otherwise the means are not shaped like parameters.
+        mixer = _clear_padding_of_means(mixer, plan, exchange, make_wire)
     if isinstance(centralization, AllReduce) and centralization.is_robust:
         wire = with_median(wire)
     return BoundExchange(
         exchange=exchange,
         rule=rule,
-        mixer=mix_by_layer(mixer, plan, exchange.leaves),
+        mixer=mixer,
         wire=wire,
         rule_key=make_rule_key(agreement) + fragment,
         mixer_key=f"{subject}.{agreement.codec_index}{fragment}",
@@ -172,6 +176,32 @@ def _bind_mixer(agreement: Agreement, rule: Rule, context: ExchangeContext) -> M
     return mixer._replace(
         init=lambda params: mixer.init([jnp.zeros(x.shape, x.dtype) for x in sent])
     )
+
+
+def _clear_padding_of_means(
+    mixer: Mixer, plan: Plan, exchange: Exchange, make_wire: WireFactory
+) -> Mixer:
+    """Drops what a mixer makes of the shards' padding, before any rule can keep it."""
+    tensors, sizes = [plan.tensors[i] for i in exchange.leaves], plan.axis_sizes
+    if all(find_padded_shape(tensor, sizes) == tensor.shape for tensor in tensors):
+        return mixer
+
+    def clear(shards: Leaves) -> Leaves:
+        return clear_padding(
+            shards,
+            tensors,
+            sizes,
+            lambda axis: _bind_wire(plan, axis, make_wire).rank(),
+        )
+
+    def mean(values: Leaves, state: Any, pattern: int) -> tuple[Leaves, Any]:
+        means, state = mixer.mean(values, state, pattern)
+        if mixer.server is None:
+            return clear(means), state
+        is_true = mixer.server.local_shard(clear([jnp.ones_like(x) for x in values]))
+        return [jnp.where(is_true > 0, means[0], 0)], state
+
+    return mixer._replace(mean=mean)
 
 
 def count_fragments(agreement: Agreement) -> int:

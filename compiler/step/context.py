@@ -20,8 +20,9 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding
 from diamond.compiler.backend.compat import use_fp32_products
 from diamond.compiler.exchange.contract import Tree
 from diamond.compiler.parallelism.layers.fused_attention import declare_derivatives
+from diamond.compiler.parallelism.padding import Padding, find_padding
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
-from diamond.compiler.plan import Plan, find_strategy_axis
+from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.step.bound_exchanges import (
@@ -43,9 +44,8 @@ from diamond.compiler.step.state import (
     find_replica_dims,
     make_specs,
 )
-from diamond.compiler.step.task import Batch, Metrics, Task
+from diamond.compiler.step.task import Batch, Metrics, Params, Task
 from diamond.compiler.step.xla_partition import XlaPartition, find_partition
-from diamond.dsl.vocabulary import Zero
 
 StepFn = Callable[[StateArrays, Batch], tuple[Any, Metrics]]
 
@@ -63,6 +63,7 @@ class StepContext(NamedTuple):
         specs: Partition specs of the state, the batch and the losses.
         partition: The axes delegated to XLA's partitioner, or None.
         frozen: The parameters that no step changes.
+        padding: Converts between the true shapes of parameters and the state's.
     """
 
     plan: Plan
@@ -74,6 +75,7 @@ class StepContext(NamedTuple):
     specs: ArraySpecs
     partition: XlaPartition | None
     frozen: FrozenLeaves
+    padding: Padding
 
     def shard_map(
         self, body: Callable[..., Any], in_specs: Any, out_specs: Any
@@ -123,6 +125,10 @@ class StepContext(NamedTuple):
     def make_shardings(self, specs: Any) -> Any:
         """Converts a pytree of `PartitionSpec`s to `NamedSharding`s on the mesh."""
         return jax.tree.map(lambda spec: NamedSharding(self.mesh, spec), specs)
+
+    def trace_stored_params(self) -> Params:
+        """Returns the shapes of one replica's parameters, with the state's padding."""
+        return self.padding.to_stored(self.task.abstract_params())
 
     def select_due(self, due: DueExchanges) -> ActiveExchanges:
         """Resolves `(name, pattern)` pairs to bound exchanges, in execution order."""
@@ -183,6 +189,7 @@ def make_context(plan: Plan, task: Task, mesh: Mesh | AbstractMesh) -> StepConte
         specs=make_specs(plan, replica_dims, task),
         partition=partition,
         frozen=find_frozen_leaves(plan),
+        padding=find_padding(plan),
     )
 
 
@@ -190,9 +197,7 @@ def make_sharded_model(
     plan: Plan, task: Task, partition: XlaPartition | None
 ) -> ShardedModel:
     """Returns what computes a replica's gradient over the plan's manual axes."""
-    # Of the axes that XLA partitions, only ZeRO's has a part in the manual update.
-    hidden = set(partition.axes if partition else ())
-    hidden -= {find_strategy_axis(plan.axes, Zero)}
+    hidden = partition.axes if partition else ()
     make_model: Callable[..., ShardedModel] = ShardedModel
     if plan.example_clip is not None:
         make_model = partial(
@@ -209,4 +214,5 @@ def make_sharded_model(
         precision=plan.precision,
         seed=plan.seed,
         tables=plan.tables,
+        update_axes=plan.axes if partition else (),
     )

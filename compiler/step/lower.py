@@ -49,8 +49,8 @@ class Lowering:
     In an ensemble, parameters and variables have a leading dim of members throughout.
 
     Attributes:
-        init_params: `key -> params`. Separate from `init_state`, so that JAX compiles
-            it only once for all programs of a task.
+        init_params: `key -> params`, with the state's padding. Separate from
+            `init_state`, so that JAX compiles it only once for all programs of a task.
         sample_params: The same, for a `jit` whose results are sharded over the mesh.
         init_variables: `key -> variables`, the non-parameter state, or None.
         init_state: `(params, variables) -> state` before step 0.
@@ -59,6 +59,8 @@ class Lowering:
     def __init__(self, context: StepContext) -> None:
         self._context = context
         self.init_params = context.task.init
+        if context.padding.shapes:
+            self.init_params = self._init_padded
         self.init_variables = get_variables_init(context.task)
         ensemble = find_ensemble_axis(context.plan.axes)
         if ensemble:
@@ -115,6 +117,9 @@ class Lowering:
             return context.add_replica_dims(local)
 
         return context.shard_map(body, (context.specs.state,), context.specs.state)
+
+    def _init_padded(self, key: jax.Array) -> Params:
+        return self._context.padding.to_stored(self._context.task.init(key))
 
     def _sample_for_stages(self, key: jax.Array) -> Params:
         """Initializes a pipeline's parameters, with only a share on each device.
@@ -186,11 +191,13 @@ def make_partitioned_gradient(
         return add_dims(model.rows.fetch(params, batch), len(replica_axes))
 
     def differentiate(params: Params, variables: Variables, batch: Batch) -> Any:
+        # Inside a computation, XLA shards a dim of any length.
+        params = context.padding.to_true(drop_dims(params, len(leading_axes)))
         metrics, gradients, variables = model.value_and_grad(
-            drop_dims(params, len(leading_axes)), drop_dims(variables, num_loose), batch
+            params, drop_dims(variables, num_loose), batch
         )
         metrics = add_dims(metrics, len(specs.metrics))
-        gradients = add_dims(gradients, len(replica_axes))
+        gradients = add_dims(context.padding.to_owned(gradients), len(replica_axes))
         return metrics, gradients, add_dims(variables, num_loose)
 
     def reduce(gradients: Params, batch: Batch) -> Params:

@@ -175,7 +175,7 @@ def update_and_exchange(
     gradients = model.rows.average(gradients)
     notes = GradientNotes(state.rules.get(SPIKES_KEY), task.measures_norm, whole_norm)
     optimize = _make_optimize(task, model, notes)
-    leaves, opt_state = _run_optimizer(gradients, owned, state, optimize, active)
+    leaves, opt_state = _run_optimizer(gradients, owned, state, optimize, model, active)
     history = {} if notes.history is None else {SPIKES_KEY: notes.history}
     state = state._replace(optimizer=opt_state, rules=state.rules | history)
     state = exchange_parameters(state, leaves, owned, task, model, active)
@@ -203,6 +203,7 @@ def exchange_parameters(
     for index, (bound, pattern) in enumerate(due):
         with bound.named_scope():
             state, leaves = _run_exchange(state, leaves, old_leaves, bound, pattern)
+            leaves = model.clear_padding(leaves)
             # Do not average optimizer state that an outer axis is about to reset.
             if any(outer.exchange.resets_optimizer for outer, _ in due[index + 1 :]):
                 continue
@@ -273,6 +274,7 @@ def _run_optimizer(
     owned: Params,
     state: StateArrays,
     optimize: Optimize,
+    model: ShardedModel,
     active: ActiveExchanges,
 ) -> tuple[Leaves, optax.OptState]:
     """Runs phase 3, returning the new parameter leaves and optimizer state."""
@@ -288,7 +290,7 @@ def _run_optimizer(
                 bound.get_leaves(old_leaves),
                 state.rules[bound.rule_key],
             )
-            gradients = bound.set_leaves(gradients, corrected)
+            gradients = model.clear_padding(bound.set_leaves(gradients, corrected))
         gradients = jax.tree.unflatten(treedef, gradients)
 
     params = _select_optimized(owned, gradient_exchanges)
@@ -307,7 +309,7 @@ def _run_optimizer(
         selected = bound.get_leaves(leaves)
         corrected = bound.rule.correct_params(selected, state.rules[bound.rule_key])
         leaves = bound.set_leaves(leaves, corrected)
-    return leaves, opt_state
+    return model.clear_padding(leaves), opt_state
 
 
 def _select_optimized(owned: Params, exchanges: Sequence[BoundExchange]) -> Params:

@@ -24,6 +24,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diamond.compiler.parallelism.padding import NO_PADDING, Padding
 from diamond.compiler.step.frozen import FrozenLeaves
 from diamond.compiler.step.shared_arrays import copy_shared, mark_shared
 from diamond.compiler.step.task import Params
@@ -38,6 +39,7 @@ class ParameterAverage:
             Programs shard the average like the optimizer state.
         frozen: The parameters that no step changes.
         jit: Compiles a function that treats each array by itself.
+        padding: Gives the parameters the shapes of the optimizer state.
 
     Example:
         >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
@@ -53,12 +55,15 @@ class ParameterAverage:
         shardings: Params,
         frozen: FrozenLeaves | None = None,
         jit: Callable[..., Any] = jax.jit,
+        padding: Padding = NO_PADDING,
     ) -> None:
         self._decay, self._frozen = decay, frozen or FrozenLeaves()
+        self._padding = padding
         shardings, _ = self._frozen.split(shardings)
         self._shardings = shardings
         self._copy = jit(
-            lambda params: jax.tree.map(jnp.copy, params), out_shardings=shardings
+            lambda params: jax.tree.map(jnp.copy, padding.to_owned(params)),
+            out_shardings=shardings,
         )
         self._update = jit(self._blend, out_shardings=shardings, donate_argnums=0)
 
@@ -70,6 +75,7 @@ class ParameterAverage:
     def init_shapes(self, params: Params) -> Params:
         """Like `init`, for sharded `ShapeDtypeStruct`s."""
         trained, frozen = self._frozen.split(params)
+        trained = self._padding.to_owned(trained)
         own = jax.tree.map(lambda x, s: x.update(sharding=s), trained, self._shardings)
         return self._frozen.join(own, frozen)
 
@@ -92,4 +98,4 @@ class ParameterAverage:
             decay = jnp.minimum(self._decay, (1 + n) / (10 + n))
             return decay * old + (1 - decay) * new
 
-        return jax.tree.map(blend_leaf, average, params)
+        return jax.tree.map(blend_leaf, average, self._padding.to_owned(params))

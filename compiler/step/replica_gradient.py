@@ -2,8 +2,8 @@
 
 `ShardedModel` hides ZeRO and model parallelism from the rest of the training step. A
 device sees parameters in three layouts, which coincide without ZeRO: *stored* in the
-state between steps, *owned* (the shard that it updates), and *full* (gathered over the
-ZeRO axis for the loss, though still split by tensor parallelism and the like).
+state between steps, *owned* (the shard that it updates), and *full* (gathered over
+ZeRO's axes for the loss, though still split by tensor parallelism and the like).
 
     ZeRO stage   stored   gradients are reduce-scattered to their owners
     1            full     once, after all microbatches
@@ -17,13 +17,14 @@ import copy
 import functools
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import jax
 import jax.numpy as jnp
 
 from diamond.compiler.backend.compat import is_traced_for_cpu
+from diamond.compiler.exchange.contract import Leaves
 from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.parallelism.layers.collective_order import run_in_order
@@ -32,11 +33,13 @@ from diamond.compiler.parallelism.model_axes import (
     ModelAxes,
     find_model_axes,
 )
+from diamond.compiler.parallelism.padding import clear_padding
 from diamond.compiler.parallelism.pipeline import (
     count_microbatches,
     pipeline_value_and_grad,
 )
 from diamond.compiler.parallelism.rows import ROUTES, RowGroup
+from diamond.compiler.parallelism.sharding import find_full_tensor
 from diamond.compiler.parallelism.zero import make_zero_group
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
 from diamond.compiler.parallelism.zero_gather import ZeroGather, are_blocks_alike
@@ -45,7 +48,6 @@ from diamond.compiler.plan import (
     TableSpec,
     TensorSpec,
     find_strategy_axis,
-    to_local_tensor,
 )
 from diamond.compiler.step.accumulation import (
     GradientFn,
@@ -97,6 +99,8 @@ class ShardedModel:
         precision: Compute precision. With "bf16", ZeRO-3 gathers rounded parameters.
         seed: Seeds ZeRO's stochastic codecs.
         tables: The parameters that consist of the rows that this device has fetched.
+        update_axes: All axes of the mesh, if XLA's partitioner computes the gradient
+            over some. ZeRO and the padding of the update follow from these.
         rows: Fetches those rows, and reduces and applies their gradients.
         groups: Device groups for tensor, sequence, expert and feature parallelism.
         zero: The ZeRO group, or None.
@@ -118,26 +122,28 @@ class ShardedModel:
     precision: str = "fp32"
     seed: int = 0
     tables: tuple[TableSpec, ...] = ()
+    update_axes: Sequence[MeshAxis] = ()
 
     def __post_init__(self) -> None:
         # Equal models share a trace, so everything here must follow from the fields.
         axes, task = self.axes, self.task
         groups = self.groups = find_model_axes(axes)
-        zero_axis = find_strategy_axis(axes, vocabulary.Zero)
-        self.zero = make_zero_group(zero_axis, self.tensors) if zero_axis else None
-        if self.zero:
-            self.zero = replace(self.zero, unreduced=tuple(t.leaf for t in self.tables))
+        self.zero = make_zero_group(
+            self.update_axes or axes, self.tensors, [t.leaf for t in self.tables]
+        )
         self.compressed = make_compressed_reduce_scatter(axes, self.tensors, self.seed)
         self.rows = RowGroup(axes, self.tables)
         # Devices in these groups see different examples or tokens, and their gradients
-        # are summed. A compressed reduce-scatter already computes a mean.
+        # are summed. A compressed reduce-scatter already computes a mean over its axis.
+        zero_groups = self.zero.groups if self.zero else ()
         summing_groups = (
-            None if self.compressed else self.zero,
+            *(zero_groups[:-1] if self.compressed else zero_groups),
             groups.sequence,
             groups.expert,
             self.rows.group,
         )
-        self.loss_scale = 1 / math.prod(group.size for group in summing_groups if group)
+        sizes = {group.axis: group.size for group in summing_groups if group}
+        self.loss_scale = 1 / math.prod(sizes.values())
         self.pipeline = _make_pipeline(axes, groups, task, self.loss_scale)
         self.loss = None if self.pipeline else make_local_loss(axes, groups, task)
         # Unrolled, the backward pass skips the blocks that are frozen.
@@ -177,6 +183,25 @@ class ShardedModel:
         if self.zero is None or self.zero.stage < 3:
             return params
         return self.zero.all_gather(params)
+
+    def clear_padding(self, owned: Leaves) -> Leaves:
+        """Sets the padding of the parameters' shards or their gradients to zero."""
+        sizes = {axis.name: axis.size for axis in self.update_axes or self.axes}
+        return clear_padding(owned, self.tensors, sizes)
+
+    def sum_over_tokens(
+        self, gradients: Params, tensors: Sequence[TensorSpec]
+    ) -> Params:
+        """Adds up the gradients of the devices that saw only some of the tokens.
+
+        Over an axis that it shares with `sequence` or `expert`, ZeRO does that.
+        """
+        for group in filter(None, (self.groups.sequence, self.groups.expert)):
+            if not (self.zero and group.axis in self.zero.axes):
+                # The all-to-all has delivered all tokens to an expert's device.
+                is_expert = [group.axis in tensor.axes for tensor in tensors]
+                gradients = group.sum_unsharded(gradients, is_expert)
+        return gradients
 
     def value_and_grad(
         self, params: Params, variables: Variables, batch: Batch
@@ -249,7 +274,7 @@ class ShardedModel:
     ) -> GradientResult:
         """Reduces gradients over microbatches and over the replica's devices."""
         metrics, gradients, variables = self._accumulate(params, variables, batch)
-        gradients = self.groups.sum_gradients(gradients, self.tensors)
+        gradients = self.sum_over_tokens(gradients, self.tensors)
         if self.task.logs_means:
             metrics = divide_logged_means(metrics, self.axes)
         if self.task.variables is not None:
@@ -275,7 +300,7 @@ class ShardedModel:
     def _accumulate(
         self, params: Params, variables: Variables, batch: Batch
     ) -> GradientResult:
-        """Reduces gradients over microbatches and, if uncompressed, the ZeRO axis."""
+        """Reduces gradients over microbatches and, if uncompressed, ZeRO's axes."""
         zero = self.zero
         if zero and zero.stage == 3 and self.pipeline is None:
             differentiate = self.order_gathers(self._differentiate_zero_3)
@@ -353,10 +378,8 @@ class ShardedModel:
             return self._scaled_loss(params, variables, batch, loop)
 
         leaves, treedef = jax.tree.flatten(shards)
-        # Undo only ZeRO's sharding; the other strategies still split the tensors.
-        sizes = {axis.name: axis.size for axis in self.axes} | {zero.axis: 1}
         placeholders = [
-            jnp.zeros(to_local_tensor(tensor, sizes).shape, leaf.dtype)
+            jnp.zeros(find_full_tensor(tensor, self.axes).shape, leaf.dtype)
             for tensor, leaf in zip(self.tensors, leaves, strict=True)
         ]
         gradient_fn = make_gradient_fn(zero.checkpoint(unreduced_loss, self.remat))
@@ -406,6 +429,7 @@ class ShardedModel:
         key = self.compressed.state_key
         leaves, treedef = jax.tree.flatten(gradients)
         shards, residual = self.compressed.mean(leaves, residuals[key])
+        shards = self.clear_padding(shards)
         return jax.tree.unflatten(treedef, shards), residuals | {key: residual}
 
 

@@ -5,7 +5,8 @@ each has different parameters. Such state is stored as one global array with a l
 *replica dim* for every axis along which it differs, outermost first. For example, a
 `[m, n]` weight on a loose axis `site` of size 2 has shape `[2, m, n]` and spec
 `P("site")`. ZeRO and model parallelism additionally shard the trailing dims. Along all
-remaining axes an array is replicated.
+remaining axes an array is replicated. A dim that its devices do not divide ends with
+zeros (see `parallelism/padding.py`).
 """
 
 from collections.abc import Iterable, Sequence
@@ -19,8 +20,12 @@ from diamond.compiler.parallelism.ensemble import find_ensemble_axis, find_membe
 from diamond.compiler.parallelism.features import INPUTS_KEY
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
-from diamond.compiler.parallelism.zero_compressed import is_compressed_zero
-from diamond.compiler.plan import Plan, TensorSpec, find_strategy_axis
+from diamond.compiler.plan import (
+    Plan,
+    TensorSpec,
+    find_strategy_axis,
+    find_zero_codec_axis,
+)
 from diamond.compiler.plan.scopes import name_strategy_scope
 from diamond.compiler.step.bound_exchanges import BoundExchange
 from diamond.compiler.step.spikes import SPIKES_KEY
@@ -112,8 +117,8 @@ def find_replica_dims(plan: Plan, exchanges: tuple[BoundExchange, ...]) -> Repli
             optimizer = loose_and_current + plan.shard_axes
     if plan.skip_spikes is not None:
         rules[SPIKES_KEY] = plan.loose_axes
-    for zero_axis in filter(is_compressed_zero, plan.axes):
-        mixers[name_strategy_scope(zero_axis)] = all_axes
+    if codec_axis := find_zero_codec_axis(plan.axes):
+        mixers[name_strategy_scope(codec_axis)] = all_axes
     return ReplicaDims(plan.loose_axes, optimizer, rules, mixers)
 
 
@@ -193,7 +198,7 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     params = task.abstract_params()
     # Optimizer moments are sharded like their parameters. Under a parameter server they
     # belong to one flat shard instead, so only the replica dims are sharded.
-    owned = _make_param_specs(params, replica_dims.params, plan.tensors)
+    owned = make_param_specs(params, replica_dims.params, plan.tensors)
     optimizer = PartitionSpec(*replica_dims.optimizer)
     has_server = replica_dims.optimizer != replica_dims.params
     if not has_server and any(tensor.cuts for tensor in plan.tensors):
@@ -220,18 +225,18 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     feature_axes = (features.name,) if features else ()
     return ArraySpecs(
         state=StateArrays(
-            _make_param_specs(params, replica_dims.params, stored),
+            make_param_specs(params, replica_dims.params, stored),
             optimizer,
             {key: PartitionSpec(*axes) for key, axes in replica_dims.rules.items()},
             {key: PartitionSpec(*axes) for key, axes in replica_dims.mixers.items()},
             PartitionSpec(*replica_dims.params),
         ),
         owned=owned,
-        one_replica=_make_param_specs(params, ensemble_axes, stored),
+        one_replica=make_param_specs(params, ensemble_axes, stored),
         one_replica_variables=PartitionSpec(*ensemble_axes),
-        consolidated=_make_param_specs(params, member_axes, stored),
+        consolidated=make_param_specs(params, member_axes, stored),
         consolidated_variables=PartitionSpec(*member_axes),
-        per_replica=_make_param_specs(params, plan.replica_axes, plan.tensors),
+        per_replica=make_param_specs(params, plan.replica_axes, plan.tensors),
         batch=batch,
         inputs=PartitionSpec(batch_axes or None, features.name) if features else batch,
         metrics=PartitionSpec(*_sort_axes(plan, metric_axes)),
@@ -242,7 +247,7 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     )
 
 
-def _make_param_specs(
+def make_param_specs(
     params: Params, leading_axes: Sequence[str], tensors: Sequence[TensorSpec]
 ) -> Params:
     """Returns the specs of `tensors` with replica dims, structured like `params`."""

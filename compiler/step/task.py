@@ -334,6 +334,8 @@ class Task(NamedTuple):
             examples, whose tokens are the array `x`.
         packings: The layout of each frozen kernel that is packed into few bits, by its
             path in the result of `export`, in which no blocks are stacked.
+        is_unpadded: Whether a parameter stays whole if the devices divide no dim of it.
+            A run that began before format 7 has its exchanges' state in that layout.
     """
 
     init: Callable[[jax.Array], Params]
@@ -374,6 +376,7 @@ class Task(NamedTuple):
     stage_blocks: tuple[int, ...] = ()
     prefers_tiles: bool = False
     packings: Mapping[str, Packing] = {}
+    is_unpadded: bool = False
 
     @property
     def training_loss(self) -> Callable[[Params, Batch], Any]:

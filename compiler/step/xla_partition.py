@@ -16,8 +16,7 @@ import jax
 from jax.sharding import AbstractMesh, Mesh, PartitionSpec
 
 from diamond.compiler.parallelism.model_axes import find_model_axes
-from diamond.compiler.parallelism.zero_compressed import is_compressed_zero
-from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan import MeshAxis, find_zero_codec_axis
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.task import Batch, Params, Task
@@ -69,6 +68,7 @@ class XlaPartition(NamedTuple):
         """Returns a model that leaves `axes` to XLA, for a body of `shard_map`."""
         values = {field.name: getattr(model, field.name) for field in fields(model)}
         values["axes"] = tuple(axis for axis in model.axes if axis not in self.axes)
+        values["update_axes"] = ()
         return _PartitionedModel(**values, automatic=self.axes)
 
 
@@ -115,13 +115,13 @@ def find_partition(axes: Sequence[MeshAxis], task: Task) -> XlaPartition | None:
     causes = [axis for axis in axes if isinstance(axis.strategy, _LAYER_STRATEGIES)]
     if task.has_sharded_layers or not causes:
         return None
-    for axis in filter(is_compressed_zero, axes):
+    if axis := find_zero_codec_axis(axes):
         raise ValueError(
             f"XLA's partitioner shards a user-defined model over `{causes[0].name}`, "
             f"and cannot compress the gradients of `zero over {axis.name}`; support "
             "for this is not built yet: remove its `compression`"
         )
-    zero = [axis for axis in axes if isinstance(axis.strategy, vocabulary.Zero)]
+    zero = [axis for axis in axes if axis.zero]
     manual = [a for a in axes if not a.holds_replicas and a not in (*zero, *causes)]
     if zero and manual:
         raise ValueError(
@@ -129,4 +129,4 @@ def find_partition(axes: Sequence[MeshAxis], task: Task) -> XlaPartition | None:
             f"strategy of `{manual[0].name}`; support for this is not built yet: use "
             "replicas instead of `zero`"
         )
-    return XlaPartition((*zero, *causes))
+    return XlaPartition((*(axis for axis in zero if axis not in causes), *causes))

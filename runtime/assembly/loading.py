@@ -20,7 +20,11 @@ from diamond.dsl.vocabulary import Arrays, Chats, Even, Policy, Scheme, Transfor
 from diamond.dsl.vocabulary.data import Table, Text
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.dsl.vocabulary.queries.roles import count_sites, is_masked
+from diamond.dsl.vocabulary.queries.roles import (
+    count_sites,
+    is_masked,
+    list_padding_axes,
+)
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.pretrained import has_base
@@ -67,6 +71,21 @@ def read_rules(run_dir: Path | None, peers: Peers, default: Rules = CURRENT) -> 
     protects_rows = peers.run_on_first(functools.partial(_has_sampled_rows, run_dir))
     holds_fp32 = peers.run_on_first(RunDirectory(run_dir).holds_fp32)
     return rules._replace(protects_rows=protects_rows, holds_fp32=holds_fp32)
+
+
+def keep_old_shards(
+    scheme: Scheme, run_dir: Path | None, peers: Peers, rules: Rules
+) -> Rules:
+    """Has a run of an earlier release pad no parameter, as long as its mesh stays.
+
+    On another number of devices, the state of its exchanges is converted in any case.
+    """
+    sizes = list_padding_axes(scheme)
+    is_unpadded = bool(sizes) and rules.is_unpadded
+    if sizes and run_dir is not None:
+        read = functools.partial(RunDirectory(run_dir).is_unpadded, sizes)
+        is_unpadded = peers.run_on_first(read)
+    return rules._replace(is_unpadded=is_unpadded)
 
 
 def _has_sampled_rows(run_dir: Path) -> bool:

@@ -216,8 +216,14 @@ def _train_student(
     # student instead of resuming one with an outdated teacher.
     with open_run(store.run.student_dir(step), name, peers, options.steps) as run:
         meta = describe_student(scheme, store.meta, store.fingerprint.digests)
-        inputs, frozen = store.fingerprint.preprocessing, student.frozen_tensors
-        store = replace(store, run=run, meta=meta, inputs=inputs, frozen_tensors=frozen)
+        store = replace(
+            store,
+            run=run,
+            meta=meta,
+            inputs=store.fingerprint.preprocessing,
+            frozen_tensors=student.frozen_tensors,
+            padding=student.padding,
+        )
         schedule = make_schedule(options)
         return train(
             student, session.data, schedule, store, name=name, progress=progress

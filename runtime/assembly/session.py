@@ -136,6 +136,7 @@ def open_session(
             needs_weights = not reading.lacks_weights
             pretrained.fetch_pretrained(scheme, root, note, needs_weights=needs_weights)
     rules = loading.read_rules(run_dir, peers, reading.rules)
+    rules = loading.keep_old_shards(scheme, run_dir, peers, rules)
     options = replace(reading, root=root, log=note, rules=rules)
     scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
     place = None

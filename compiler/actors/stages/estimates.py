@@ -422,7 +422,7 @@ class _StageTracer:
         """Returns the call for one microbatch of held-out examples."""
         context, passes = self._context, self.passes
         specs, mesh = context.specs, context.mesh
-        params = add_shardings(context.task.abstract_params(), specs.one_replica, mesh)
+        params = add_shardings(context.trace_stored_params(), specs.one_replica, mesh)
         rows = dict(resize_batch(batch_shapes, context.plan.accumulate, 1))
         rows = add_shardings(rows, specs.for_evaluation(rows), mesh)
         start = self._part.blocks.start

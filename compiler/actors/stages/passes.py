@@ -20,6 +20,7 @@ under `tensor`, is sent once. If blocks differ, each cut has arrays of its own. 
 may include integers, which take no codec and have no entry in the answer.
 """
 
+import math
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -34,7 +35,7 @@ from diamond.compiler.actors.stages.products import CutPasses
 from diamond.compiler.actors.stages.slices import SlicedFunction
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.layers.packing import zero_packed
-from diamond.compiler.parallelism.sharding import shard_tensors
+from diamond.compiler.parallelism.sharding import find_full_tensor, shard_tensors
 from diamond.compiler.parallelism.stages.messages import (
     StageCodec,
     decode_message,
@@ -43,7 +44,6 @@ from diamond.compiler.parallelism.stages.messages import (
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.passes.trace_task import list_tensors
-from diamond.compiler.plan import TensorSpec, to_local_tensor
 from diamond.compiler.program.measure import make_device_measure
 from diamond.compiler.program.peak_memory import count_state_bytes
 from diamond.compiler.step.accumulation import split_microbatches
@@ -136,16 +136,13 @@ class StagePasses:
         zero = model.zero if model.compressed is None else None
         self._scatters_early = zero is not None and zero.stage > 1
         self.scatters_late = zero is not None and zero.stage == 1
-        gathered = plan.axis_sizes | ({model.zero.axis: 1} if model.zero else {})
-        sizes = plan.axis_sizes if self._scatters_early else gathered
-        self.summed: list[TensorSpec] = [
-            to_local_tensor(t, sizes) for t in plan.tensors
-        ]
+        full = [find_full_tensor(tensor, plan.axes) for tensor in plan.tensors]
+        self.summed = list(plan.local_tensors) if self._scatters_early else full
 
         # The functions of the whole model see zeros in place of other stages' layers,
         # which only need the shapes that they would have on this device.
         tensors = shard_tensors(list_tensors(task), plan.axes)
-        leaves = to_shapes([to_local_tensor(tensor, gathered) for tensor in tensors])
+        leaves = to_shapes([find_full_tensor(tensor, plan.axes) for tensor in tensors])
         params = jax.tree.unflatten(jax.tree.structure(task.abstract_params()), leaves)
         shapes = join_trees(params, trace_init(get_variables_init(task)))
         assert model.loss is not None
@@ -323,7 +320,7 @@ class StagePasses:
         They may have replica dims of size 1, since dropping those outside would copy.
         """
         context, part = self._context, self._part
-        shapes = context.task.abstract_params()
+        shapes = context.trace_stored_params()
         model = (
             jax.tree.map(lambda x, y: x.reshape(y.shape), model[0], shapes),
             model[1],
@@ -392,7 +389,7 @@ class StagePasses:
         needed = min(self._hosted.num_replicas, 2) * count_state_bytes(plan)
         # A microbatch's whole gradients lie beside their sums, which ZeRO may shard.
         zero = self.model.zero if self._scatters_early else None
-        num_shards = plan.axis_sizes[zero.axis] if zero else 1
+        num_shards = math.prod(group.size for group in zero.groups) if zero else 1
         needed += (1 + num_shards) * count_bytes(gradients)
         if self.keeps_inputs or self._part.is_last or needed > self._part.room:
             return None

@@ -65,7 +65,7 @@ def make_reduce(
         gradients = jax.tree.unflatten(jax.tree.structure(local.params), leaves)
         if passes.scatters_late and model.zero:
             gradients = model.zero.reduce_scatter(gradients)
-        gradients = model.groups.sum_gradients(gradients, plan.tensors)
+        gradients = model.sum_over_tokens(gradients, plan.tensors)
         gradients, mixers = model.reduce_compressed(gradients, local.mixers)
         local, leaves = exchange_gradients(
             local._replace(mixers=mixers), jax.tree.leaves(gradients), model, active

@@ -122,7 +122,8 @@ def _tabulate_mesh(plan: Plan) -> list[list[str]]:
 def _format_role(plan: Plan, axis: MeshAxis) -> str:
     if axis.strategy is not None:
         note = "members train alone" if axis.holds_replicas else "one replica"
-        return f"{format_term(axis.strategy)}, {note}"
+        terms = filter(None, (axis.strategy, axis.shared_zero))
+        return f"{' and '.join(map(format_term, terms))}, {note}"
     if not any(agreement.axis == axis.name for agreement in plan.agreements):
         return ""
     if axis.is_loose:

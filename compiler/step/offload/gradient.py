@@ -105,7 +105,7 @@ def differentiate_by_blocks(
         if zero := select_zero(gradients):
             gradients = zero.reduce_scatter(gradients)
         tensors = [model.tensors[i] for i in find_leaves(gradients)]
-        return model.groups.sum_gradients(gradients, tensors)
+        return model.sum_over_tokens(gradients, tensors)
 
     def bind(section: Any, own: Variables, *index: Any) -> Any:
         return lambda layers, *args: section(join_trees(layers, own), *args, *index)

@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.parallelism import (
     Features,
     Population,
     Sequence,
+    Tensor,
     Zero,
 )
 from diamond.dsl.vocabulary.partition import Files, Partition
@@ -107,6 +108,11 @@ def find_zero_codec_axis(scheme: Scheme) -> Axis | None:
         if has_codec and not is_shared_axis(scheme, axis.name):
             return axis
     return None
+
+
+def list_padding_axes(scheme: Scheme) -> dict[str, int]:
+    """Returns the sizes of the axes along which a parameter may be padded, by name."""
+    return {a.name: a.size for a, _ in iter_active_strategies(scheme, Zero, Tensor)}
 
 
 def has_ensemble(scheme: Scheme) -> bool:

@@ -12,6 +12,7 @@ import jax
 
 from diamond.compiler.actors.island import Island
 from diamond.compiler.actors.wire_format import WireFormat
+from diamond.compiler.parallelism.padding import resize_array
 from diamond.compiler.step.state import State, drop_dims
 from diamond.compiler.step.task import Metrics
 from diamond.runtime.actors.job import Job, read_loss, report_non_finite
@@ -97,7 +98,8 @@ class ServerMember:
         """Copies pulled arrays, in pull order, into the state on the devices."""
         leaves, treedef = jax.tree.flatten((state.params, state.variables))
         for i, array in zip(self._wire_format.pull_order, arrays, strict=True):
-            leaves[i] = jax.device_put(array[None], leaves[i].sharding)
+            padded = resize_array(array[None], leaves[i].shape)
+            leaves[i] = jax.device_put(padded, leaves[i].sharding)
         params, variables = jax.tree.unflatten(treedef, leaves)
         return state._replace(params=params, variables=variables)
 
@@ -108,6 +110,7 @@ class ServerMember:
         # The member's no-op optimizer stores the gradient as its state. All arrays have
         # a leading replica dim of size 1, which is not sent.
         gradients, variables = drop_dims((state.optimizer, state.variables), 1)
+        gradients = self._island.context.padding.to_true(gradients)
         return self._wire_format.encode(gradients, variables, residual, shard_id)
 
     def _compute_push(

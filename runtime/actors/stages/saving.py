@@ -53,6 +53,7 @@ class SharedStageDuties(StageDuties):
             peers=self.peers,
             frozen_tensors=find_frozen_tensors(own.plan),
             num_replicas=hosted.num_replicas,
+            padding=job.store.padding,
             per_replica=find_per_replica_names(
                 self._place.abstract, own.plan.axes[0].name
             ),

@@ -63,6 +63,8 @@ DISCLOSURES = "leaves_a_site"
 # There too: true if `train.archive` keeps it for good, and the run's first step if the
 # run has branched from another one.
 ARCHIVED, BRANCHED_AT = "archived", "branched_at"
+# And true if `zero` or `tensor` pad the parameters that their devices do not divide.
+PADDED = "padded"
 # A branch also records a digest of the checkpoint that it has started from.
 BRANCHED_FROM = "branched_from"
 # A site that is one stage of a served pipeline records the index of that stage.
@@ -187,6 +189,20 @@ class RunDirectory:
                 if "params" in leaf["name"].split("/")[:2]
             }
             return dtypes == {"float32"}
+        return False
+
+    def is_unpadded(self, axis_sizes: Mapping[str, int]) -> bool:
+        """Returns whether the last checkpoint has shards along these axes, unpadded."""
+        with contextlib.suppress(KeyError, TypeError, AttributeError, ValueError):
+            manifests = [x for x in self._read_descriptions() if "leaves" in x]
+            meta = max(manifests, key=lambda contents: contents["step"])["meta"]
+            return PADDED not in meta and all(
+                meta["mesh"][name] == size
+                and meta["fields"][f"parallelism over {name}"].startswith(
+                    ("zero", "tensor")
+                )
+                for name, size in axis_sizes.items()
+            )
         return False
 
     def _read_descriptions(self) -> Iterator[dict[str, Any]]:

@@ -34,7 +34,8 @@ ARRAYS_DIR = "state"  # Within that, Orbax puts the arrays in this one.
 # metadata may say `"blocks": "separate"`, if a pipeline's blocks are not stacked.
 # Format 5 may leave frozen parameters to the pretrained model (`omitted.py`).
 # Format 6 has the digests of a user's code in its metadata.
-FORMAT_VERSION = 6
+# Format 7 may have the state of exchanges for padded shards, and then says `"padded"`.
+FORMAT_VERSION = 7
 _ESCAPE_WARNING = ", and may lead outside the checkpoint"
 # A file that is missing, oversized, not regular or impossibly named is corrupt. Other
 # errors, such as `EIO` or `EACCES`, may be transient and must not discard a checkpoint.

@@ -19,12 +19,14 @@ import numpy as np
 import tensorstore
 from orbax.checkpoint.experimental import v1 as ocp
 
+from diamond.compiler.parallelism.padding import NO_PADDING, Padding, resize_array
 from diamond.compiler.program.buffer_views import view_one_replica
 from diamond.compiler.step.offload.turns import HOST
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.bucket_paths import PIECE_BYTES
 from diamond.runtime.core.checkpoints import chunks, manifest
 from diamond.runtime.core.checkpoints.leaves import Arrays
+from diamond.runtime.core.checkpoints.regions import open_array
 
 # The timeout is a week, since Orbax's default of 20 minutes would end a slow write that
 # is going well. No timeout is needed to detect a lost process, because the others
@@ -36,7 +38,11 @@ Row = tuple[int, int]
 
 
 def start_write(
-    path: Path, arrays: Arrays, max_bytes: int | None, is_shared: bool
+    path: Path,
+    arrays: Arrays,
+    max_bytes: int | None,
+    is_shared: bool,
+    padding: Padding = NO_PADDING,
 ) -> Callable[[], None]:
     """Starts to write `arrays` to a new directory, and returns a function that waits.
 
@@ -51,6 +57,7 @@ def start_write(
         max_bytes: How much Orbax may buffer, or None for a copy of everything.
         is_shared: Whether all processes write to one directory. Otherwise, the union of
             their directories is the checkpoint.
+        padding: Tells the true shapes, in which the arrays are stored.
     """
     shardings = (x.sharding for x in arrays.values() if isinstance(x, jax.Array))
     is_offloaded = any(sharding.memory_kind == HOST for sharding in shardings)
@@ -76,13 +83,44 @@ def start_write(
     _adapt_tensorstore(path.parent)
     with context, contextlib.nullcontext() if is_shared else _allow_other_paths():
         response = ocp.save_async(path, arrays)
+    shapes = {
+        name: padding.find_true_shape(name, x.shape) for name, x in arrays.items()
+    }
+    shapes = {
+        name: shape for name, shape in shapes.items() if shape != arrays[name].shape
+    }
+
+    def wait() -> None:
+        response.result()
+        if jax.process_index() == 0 or not is_shared:
+            _cut_off_padding(path, shapes)
+
     if not is_offloaded:
-        return response.result  # type: ignore[no-any-return]
+        return wait
     # An offloaded state lives in pinned host memory, from which Orbax writes without a
     # copy. Until the write ends, the next step could not reuse that memory, and would
     # need as much again for its new state. So the write is awaited here.
-    response.result()
+    wait()
     return lambda: None
+
+
+def _cut_off_padding(path: Path, shapes: Mapping[str, tuple[int, ...]]) -> None:
+    """Gives stored arrays these smaller shapes, without moving a value.
+
+    Orbax writes only whole arrays, and removing their padding first would gather them.
+    In Zarr, the last chunk along a dim may reach beyond the array's end.
+    """
+    from orbax.checkpoint._src.serialization import tensorstore_utils
+
+    context = tensorstore_utils.get_ts_context()
+    stores = [open_array(path, name, context, write=True) for name in shapes]
+    # Changes that are under way together become a single one of Orbax's database.
+    resizes = [
+        store.resize(exclusive_max=shape, resize_metadata_only=True)
+        for store, shape in zip(stores, shapes.values(), strict=True)
+    ]
+    for resize in resizes:
+        resize.result()
 
 
 def write_layout(path: Path, names: Sequence[str]) -> None:
@@ -101,7 +139,9 @@ def write_layout(path: Path, names: Sequence[str]) -> None:
     file.write_text(json.dumps(metadata))
 
 
-def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
+def write_arrays(
+    path: Path, arrays: Arrays, rows: Mapping[str, Row], padding: Padding = NO_PADDING
+) -> None:
     """Stores arrays in a directory from `write_layout`, as Orbax would.
 
     An array that `rows` maps to `(r, n)` has one row, which is row r of the n stored
@@ -117,7 +157,7 @@ def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
         if isinstance(array, jax.Array):
             # An accelerator's array keeps its copy on the host, so a view is read.
             array = np.asarray(view_one_replica(array, array.shape))
-        own = array.shape
+        own = padding.find_true_shape(name, array.shape)
         # A chunk is a file, so no chunk may span the rows of two processes.
         chunk = chunks.choose_chunk_shape(own, own, array.dtype, PIECE_BYTES)
         file = {"driver": "file", "path": str(path / manifest.ARRAYS_DIR / name)}
@@ -135,7 +175,7 @@ def write_arrays(path: Path, arrays: Arrays, rows: Mapping[str, Row]) -> None:
             context=context,
         ).result()
         target = store if row is None else store[row[0] : row[0] + 1]
-        target.write(array).result()
+        target.write(resize_array(array, own)).result()
 
     with ThreadPoolExecutor(_ARRAYS_AT_ONCE) as pool:
         list(pool.map(write, arrays))  # Consuming the results raises any error.

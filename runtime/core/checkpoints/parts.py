@@ -15,6 +15,7 @@ from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Any
 
+from diamond.compiler.parallelism.padding import NO_PADDING, Padding
 from diamond.compiler.plan import TensorSpec
 from diamond.runtime.base.processes import ALONE, Peers
 from diamond.runtime.core.checkpoints import frozen, orbax_writer
@@ -40,6 +41,7 @@ class PartStore(CheckpointStore):
         num_replicas: The number of processes that hold each part.
         per_replica: The names of the arrays in which replicas differ. Each has a
             leading dim of 1 here, which is that of all replicas in the checkpoint.
+        padding: As in `CheckpointStore`.
     """
 
     def __init__(
@@ -49,8 +51,9 @@ class PartStore(CheckpointStore):
         frozen_tensors: Sequence[TensorSpec],
         num_replicas: int,
         per_replica: Collection[str],
+        padding: Padding = NO_PADDING,
     ) -> None:
-        super().__init__(directory, peers=peers)
+        super().__init__(directory, peers=peers, padding=padding)
         # The processes of a run in a bucket also share one directory, the launcher's
         # copy, whereas each process of a mesh has a copy of its own.
         self._peers = peers
@@ -97,7 +100,7 @@ class PartStore(CheckpointStore):
             return not any(name in held for held in names_by_rank[start : peers.rank])
 
         written = {name: x for name, x in arrays.items() if is_first_holder(name)}
-        orbax_writer.write_arrays(path, written, rows)
+        orbax_writer.write_arrays(path, written, rows, self._padding)
         # Each process hashes what it has written, which its disk may still have cached.
         # The first would otherwise read the whole model back over its link.
         root = f"{STATE_DIR}/{ARRAYS_DIR}"

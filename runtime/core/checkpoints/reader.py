@@ -9,7 +9,7 @@ synchronization, e.g. outer momentum), `mixers/` (compression state, e.g. residu
 with a different mesh or configuration.
 
 Every restore also rearranges a model's blocks if the checkpoint has them in another
-layout than the state to restore (`stacks.py`).
+layout than the state to restore (`stacks.py`), and adds the state's padding.
 """
 
 import contextlib
@@ -22,6 +22,7 @@ import jax
 import numpy as np
 from orbax.checkpoint.experimental import v1 as ocp
 
+from diamond.compiler.parallelism.padding import NO_PADDING, Padding
 from diamond.compiler.plan import Plan
 from diamond.compiler.program.batches import put_global_array
 from diamond.runtime.base.processes import ALONE, Peers
@@ -66,6 +67,7 @@ class CheckpointReader:
         peers: The process group. All of its processes must restore together.
         stacking: How the states to restore stack their blocks. Without it, a state
             with stacks is taken to have them in the order of the checkpoint.
+        padding: How those states pad their parameters. Checkpoints have no padding.
     """
 
     def __init__(
@@ -75,10 +77,11 @@ class CheckpointReader:
         warn: Callable[[str], None] = warnings.warn,
         peers: Peers = ALONE,
         stacking: stacks.Stacking | None = None,
+        padding: Padding = NO_PADDING,
     ) -> None:
         # Resolve only the parent, so that a symlinked `directory` is rejected later.
         self.directory = directory.parent.resolve() / directory.name
-        self._warn, self._stacking = warn, stacking
+        self._warn, self._stacking, self._padding = warn, stacking, padding
         self._storage = find_run_storage(self.directory.parent)
         self._peers = self._storage.on_each_disk(peers)
         # These frozen weights are in memory already, by the name of their directory.
@@ -157,16 +160,22 @@ class CheckpointReader:
             return regions.records
         return manifest.read_manifest(self.path(step)).leaves
 
-    def open_separate(self, step: int) -> RegionReader:
-        """Opens a step with separate blocks, whether or not it has them in stacks."""
+    def open_separate(self, step: int, abstract: Any = None) -> RegionReader:
+        """Opens a step with separate blocks, whether or not it has them in stacks.
+
+        The arrays have the padding of those in `abstract`, if that is given.
+        """
         saved = manifest.read_manifest(self.path(step))
         stacking = stacks.read_stacking(saved.meta, self.directory.parent)
-        views = stacks.view_separate(saved.leaves, stacking)
+        views = self._pad(stacks.view_separate(saved.leaves, stacking), abstract)
         return RegionReader(self.path(step), frozen.read_reference(saved), views)
 
     def moves_blocks(self, step: int, abstract: Any) -> bool:
         """Returns whether `step` has its blocks in another layout than `abstract`."""
-        return self._open_rearranged(step, abstract) is not None
+        return (
+            self._rearrange(manifest.read_manifest(self.path(step)), abstract)
+            is not None
+        )
 
     def restore(self, step: int, abstract: Any, given: Arrays | None = None) -> Any:
         """Restores the state saved at `step`.
@@ -214,7 +223,7 @@ class CheckpointReader:
         Raises:
             SetupError: If an array is missing, or has another type or shape.
         """
-        regions = self.open_separate(step)
+        regions = self.open_separate(step, abstract)
         given = given or {}
         check_part(regions.records, abstract, replica, given)
         targets = {
@@ -318,11 +327,26 @@ class CheckpointReader:
     def _open_rearranged(self, step: int, abstract: Any) -> RegionReader | None:
         """Opens a step in the layout of `abstract`, unless it was saved in that one."""
         saved = manifest.read_manifest(self.path(step))
-        expected = leaves.record_leaves(abstract)
-        views = stacks.rearrange(saved, expected, self._stacking, self.directory.parent)
-        if views is None:
+        views = self._rearrange(saved, abstract)
+        if views is None and not self._padding.shapes:
             return None
+        views = self._pad(views or stacks.view_separate(saved.leaves, None), abstract)
         return RegionReader(self.path(step), frozen.read_reference(saved), views)
+
+    def _rearrange(
+        self, saved: manifest.Manifest, abstract: Any
+    ) -> stacks.Views | None:
+        expected = leaves.record_leaves(abstract)
+        return stacks.rearrange(saved, expected, self._stacking, self.directory.parent)
+
+    def _pad(self, views: stacks.Views, abstract: Any) -> stacks.Views:
+        """Gives the views the padding of the arrays of their names in `abstract`."""
+        padded = dict(views)
+        for leaf in leaves.record_leaves(abstract) if self._padding.shapes else ():
+            true_shape = self._padding.find_true_shape(leaf.name, leaf.shape)
+            if leaf.name in views and true_shape != leaf.shape:
+                padded[leaf.name] = views[leaf.name].pad(true_shape, leaf.shape)
+        return padded
 
     def _load_for_conversion(
         self, step: int, saved: Records, abstract: Any, names: set[str]
@@ -350,8 +374,13 @@ class CheckpointReader:
             host_targets[leaf.name] = np.empty(shape, jax.numpy.dtype(target.dtype))
         unchanged = {name: targets[name] for name in targets if name not in names}
         if regions := self._open_rearranged(step, abstract):
+            held = {} if self.moves_blocks(step, abstract) else self._find_held(step)
+            wanted = unchanged | host_targets
             with _wrap_read_errors(step):
-                arrays = regions.load(unchanged | host_targets)
+                arrays = regions.load(
+                    {k: x for k, x in wanted.items() if k not in held}
+                )
+            arrays |= {name: x for name, x in held.items() if name in wanted}
             check_precision(regions.records, arrays)
         else:
             arrays = self._load(step, unchanged | host_targets)
@@ -372,14 +401,19 @@ class CheckpointReader:
                 shared[name] = target
         with _wrap_read_errors(step):
             arrays: Arrays = ocp.load(self.path(step) / manifest.STATE_DIR, own)
-            if held := self._held.get(reference.directory):
-                arrays |= {
-                    x: held[f"params/{frozen.to_stored_name(x)}"] for x in shared
-                }
+            if held := self._find_held(step):
+                arrays |= {name: held[name] for name in shared}
             else:
                 arrays |= frozen.load(self.directory / reference.directory, shared)
         check_precision(manifest.read_manifest(self.path(step)).leaves, arrays)
         return arrays
+
+    def _find_held(self, step: int) -> Arrays:
+        """Returns a step's frozen arrays by their names, if they are in memory."""
+        reference = self._read_reference(step)
+        held = self._held.get(reference.directory, {})
+        names = reference.leaves if held else ()
+        return {name: held[f"params/{frozen.to_stored_name(name)}"] for name in names}
 
     def _read_reference(self, step: int) -> frozen.Reference:
         return frozen.read_reference(manifest.read_manifest(self.path(step)))

@@ -1,9 +1,10 @@
 """Reads a checkpoint's arrays region by region, so that no host holds the whole model.
 
 Orbax restores an array only under its saved name and in its saved shape. The arrays of
-another layout (`stacks.py`) are therefore read with TensorStore, the library with which
-Orbax has written them. Each array is a Zarr array, which consists of compressed chunks.
-These are files, or entries in a database of the format OCDBT that all arrays share.
+another layout (`stacks.py`), and those of a state with padding, are therefore read with
+TensorStore, the library with which Orbax has written them. Each array is a Zarr array,
+which consists of compressed chunks. These are files, or entries in a database of the
+format OCDBT that all arrays share.
 
 The host holds one device's shard of one array at a time, and the few slices of chunks
 that are being decoded into it.
@@ -114,12 +115,18 @@ class RegionReader:
         )
 
     def _read(self, view: ArrayView, region: Region, dtype: Any) -> Array:
-        """Returns a region of an array. The rows of a stack's padding are zero."""
-        values = np.zeros([end - start for start, end in region], dtype)
-        if (dim := view.dim) is None:
-            self._read_into(values, view.sources[0], region)
+        """Returns a region of an array, in which any padding is zero."""
+        inside = values = np.zeros([end - start for start, end in region], dtype)
+        if (shape := view.true_shape) is not None:
+            ranges = [range(n)[a:b] for (a, b), n in zip(region, shape, strict=True)]
+            region = tuple((each.start, each.stop) for each in ranges)
+            inside = values[tuple(slice(len(each)) for each in ranges)]
+        if not inside.size:
             return values
-        rows, rest = np.moveaxis(values, dim, 0), region[:dim] + region[dim + 1 :]
+        if (dim := view.dim) is None:
+            self._read_into(inside, view.sources[0], region)
+            return values
+        rows, rest = np.moveaxis(inside, dim, 0), region[:dim] + region[dim + 1 :]
         for row, source in enumerate(view.sources[slice(*region[dim])]):
             self._read_into(rows[row, ...], source, rest)
         return values
@@ -133,7 +140,7 @@ class RegionReader:
             index.insert(source.dim, source.row)
         if source.name in self._saved_frozen:
             name = frozen.to_stored_name(source.name)
-            saved = self._open(self._frozen_directory, name)
+            saved = open_array(self._frozen_directory / STATE_DIR, name, self._context)
             # Frozen weights are stored as a single replica, which stands for all.
             sizes = zip(index, saved.shape, strict=True)
             index = [
@@ -141,20 +148,23 @@ class RegionReader:
                 for x, size in sizes
             ]
         else:
-            saved = self._open(self._directory, source.name)
+            saved = open_array(self._directory / STATE_DIR, source.name, self._context)
         _copy_in_slices(values, saved[tuple(index)].translate_to[0])
 
-    def _open(self, directory: Path, name: str) -> ts.TensorStore:
-        """Opens the array that Orbax has saved under `name`, without reading it."""
-        folder = directory / STATE_DIR / ARRAYS_DIR
-        store: dict[str, Any] = {"driver": "file", "path": f"{folder}/"}
-        if (folder / "manifest.ocdbt").exists():
-            store = {"driver": "ocdbt", "base": store, "path": f"{name}/"}
-        else:
-            store["path"] += f"{name}/"
-        # By default, TensorStore would read a missing chunk as zeros.
-        spec = {"driver": "zarr3", "kvstore": store, "fill_missing_data_reads": False}
-        return ts.open(spec, read=True, context=self._context).result()
+
+def open_array(
+    path: Path, name: str, context: ts.Context, *, write: bool = False
+) -> ts.TensorStore:
+    """Opens the array that Orbax has saved in `path` as `name`, without reading it."""
+    folder = path / ARRAYS_DIR
+    store: dict[str, Any] = {"driver": "file", "path": f"{folder}/"}
+    if (folder / "manifest.ocdbt").exists():
+        store = {"driver": "ocdbt", "base": store, "path": f"{name}/"}
+    else:
+        store["path"] += f"{name}/"
+    # By default, TensorStore would read a missing chunk as zeros.
+    spec = {"driver": "zarr3", "kvstore": store, "fill_missing_data_reads": False}
+    return ts.open(spec, read=True, write=write, context=context).result()
 
 
 def _copy_in_slices(values: Array, saved: ts.TensorStore) -> None:

@@ -21,6 +21,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.exchange.payloads.compressed_mean import FeedbackState
+from diamond.compiler.parallelism.padding import find_padded_shape, resize_array
 from diamond.compiler.parallelism.zero_compressed import ZeroCodecState
 from diamond.compiler.plan import Plan, TensorSpec, to_local_tensor
 from diamond.compiler.step.bound_exchanges import bind_exchanges
@@ -102,13 +103,16 @@ class Resharding:
         old_shards, tensor = _view_shards(name, saved, old)
         first_tensor_dim = old_shards.ndim - len(tensor.shape)
         replica_shape = old_shards.shape[len(old.shard_axes) : first_tensor_dim]
-        unsharded = np.empty((*replica_shape, *tensor.shape), saved.dtype)
+        padded_shape = find_padded_shape(tensor, old.axis_sizes)
+        unsharded = np.empty((*replica_shape, *padded_shape), saved.dtype)
         for position, index in _iter_shard_slices(tensor, old):
             unsharded[index] = old_shards[position]
+        unsharded = resize_array(unsharded, tensor.shape)
 
         # Split it again. `new_shards` is a view, so the assignments fill `array`.
         array = np.zeros(target.shape, target.dtype)
         new_shards, tensor = _view_shards(name, array, new)
+        unsharded = resize_array(unsharded, find_padded_shape(tensor, new.axis_sizes))
         for position, index in _iter_shard_slices(tensor, new):
             if new_shards[position].shape != unsharded[index].shape:
                 raise ReshardError(name)
@@ -188,14 +192,14 @@ def _iter_shard_slices(
 ) -> Iterator[_ShardSlice]:
     """Yields each shard's mesh position and the index of its slice of the tensor."""
     sizes = layout.axis_sizes
+    shard_shape = to_local_tensor(tensor, sizes).shape
     for position in np.ndindex(*(sizes[axis] for axis in layout.shard_axes)):
         coordinates = dict(zip(layout.shard_axes, position, strict=True))
         slices = []
-        for size, axes in zip(tensor.shape, tensor.cuts, strict=False):
+        for width, axes in zip(shard_shape, tensor.cuts, strict=False):
             # A dim sharded over several axes is split in row-major order.
-            rank, width = 0, size
+            rank = 0
             for axis in axes:
                 rank = rank * sizes[axis] + coordinates[axis]
-                width //= sizes[axis]
             slices.append(slice(rank * width, (rank + 1) * width))
         yield position, (Ellipsis, *slices)

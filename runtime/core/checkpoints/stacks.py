@@ -115,11 +115,25 @@ class ArrayView(NamedTuple):
         sources: The source of the whole array, or those of its rows if it is a stack.
             A row of padding has None.
         dim: The dim of the rows if the array is a stack, and otherwise None.
+        true_shape: The part of the array that the sources fill, if zeros follow it.
     """
 
     record: LeafRecord
     sources: tuple[Source | None, ...]
     dim: int | None = None
+    true_shape: tuple[int, ...] | None = None
+
+    def pad(self, true: tuple[int, ...], padded: tuple[int, ...]) -> "ArrayView":
+        """Appends zeros to those dims that a state pads from `true` to `padded`.
+
+        Others, such as those of replicas, may differ from the state's.
+        """
+        saved = self.record.shape
+        if len(saved) != len(true):
+            return self
+        sizes = zip(saved, true, padded, strict=True)
+        shape = tuple(new if size == old else size for size, old, new in sizes)
+        return self._replace(record=replace(self.record, shape=shape), true_shape=saved)
 
 
 Views = dict[str, ArrayView]

@@ -25,6 +25,7 @@ from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Any
 
+from diamond.compiler.parallelism.padding import NO_PADDING, Padding
 from diamond.compiler.plan import TensorSpec
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.base.processes import ALONE, Peers
@@ -73,6 +74,7 @@ class CheckpointStore(CheckpointReader):
         peers: The process group. All of its processes must save and restore together.
         frozen_tensors: Parameters to store once for all steps and replicas.
         stacking: How the states to restore stack their blocks, if they do.
+        padding: How the states to save and to restore pad their parameters.
 
     Attributes:
         best_step: A step that is exempt from rotation, or None. Set by the caller.
@@ -102,8 +104,11 @@ class CheckpointStore(CheckpointReader):
         peers: Peers = ALONE,
         frozen_tensors: Sequence[TensorSpec] = (),
         stacking: Stacking | None = None,
+        padding: Padding = NO_PADDING,
     ) -> None:
-        super().__init__(directory, warn=warn, peers=peers, stacking=stacking)
+        super().__init__(
+            directory, warn=warn, peers=peers, stacking=stacking, padding=padding
+        )
         self._frozen = frozen.FrozenWeights(frozen_tensors, peers)
         self._intact_frozen: str | None = None
         self._corrupt_steps: set[int] = set()
@@ -208,7 +213,7 @@ class CheckpointStore(CheckpointReader):
             for name, array in leaves.to_targets(state).items()
         }
 
-        records = leaves.record_leaves(state)
+        records = self._record_leaves(state)
         # Their first dims may count replicas, which share one copy.
         own = {(x.name, x.shape[-1:]) for x in records if x.name in self._frozen}
 
@@ -285,7 +290,7 @@ class CheckpointStore(CheckpointReader):
                 check = functools.partial(check_frozen, state, step, self._peers)
                 self._save_frozen(reference.directory, frozen_arrays, check)
                 meta = meta | {frozen.META_KEY: reference._asdict()}
-            content = Manifest(step, meta, leaves.record_leaves(state), ())
+            content = Manifest(step, meta, self._record_leaves(state), ())
             finish_write = self._start_write(path, arrays, content, cancelled=cancelled)
         # The best step is read now. When the write ends, it may be one that is not yet
         # saved.
@@ -351,6 +356,13 @@ class CheckpointStore(CheckpointReader):
 
         return finish
 
+    def _record_leaves(self, state: Any) -> tuple[manifest.LeafRecord, ...]:
+        """Describes a state's arrays as they are stored, which is without padding."""
+        return tuple(
+            replace(leaf, shape=self._padding.find_true_shape(leaf.name, leaf.shape))
+            for leaf in leaves.record_leaves(state)
+        )
+
     def _split_frozen(self, arrays: Arrays) -> tuple[frozen.Reference, Arrays]:
         """Returns a step's reference to its frozen weights, and those to be stored."""
         return self._frozen.split(arrays)
@@ -360,7 +372,9 @@ class CheckpointStore(CheckpointReader):
     ) -> tuple[Manifest, Callable[[], None]]:
         """Starts a write. Returns the arrays' manifest, and a function that waits."""
         is_shared = self._storage.is_shared
-        return content, orbax_writer.start_write(path, arrays, max_bytes, is_shared)
+        return content, orbax_writer.start_write(
+            path, arrays, max_bytes, is_shared, self._padding
+        )
 
     def _record_files(self, path: Path) -> tuple[manifest.FileRecord, ...]:
         """Returns the checksums of a directory whose arrays are all written."""
@@ -391,7 +405,7 @@ class CheckpointStore(CheckpointReader):
 
         if not self._peers.run_on_first(is_intact):
             meta = {frozen.META_KEY: name}
-            content = Manifest(0, meta, leaves.record_leaves(arrays), ())
+            content = Manifest(0, meta, self._record_leaves(arrays), ())
             max_bytes = frozen.limit_bytes(arrays)
             self._start_write(path, arrays, content, max_bytes, check=check)()
         self._intact_frozen = name

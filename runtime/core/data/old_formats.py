@@ -86,6 +86,8 @@ class Rules(NamedTuple):
         misreads_tools: The caches of the library `datasets` count as data, datatrove's
             tokens as text, and bare tokens of 8 bits as having 16. Megatron's documents
             get no separator.
+        is_unpadded: `zero` and `tensor` keep a parameter whole if their devices divide
+            no dim of it. The state of rules and codecs is stored in that layout.
     """
 
     widens_integers: bool = False
@@ -103,6 +105,7 @@ class Rules(NamedTuple):
     omits_first_tokens: bool = False
     shuffles_windows: bool = False
     misreads_tools: bool = False
+    is_unpadded: bool = False
     place: Place = Place()
 
     def narrow(self, config: object) -> "Rules":
@@ -151,7 +154,8 @@ class Rules(NamedTuple):
 
 
 CURRENT = Rules()
-FORMAT_4 = Rules(
+FORMAT_6 = Rules(is_unpadded=True)
+FORMAT_4 = FORMAT_6._replace(
     holds_fp32=True, omits_first_tokens=True, shuffles_windows=True, misreads_tools=True
 )
 FORMAT_3 = FORMAT_4._replace(
@@ -163,7 +167,14 @@ FORMAT_1 = Rules._make([True] * len(Rules._fields))._replace(place=Place())
 
 def find_rules(number: int | None) -> Rules:
     """Returns the rules of a run that began in the format with this number."""
-    rules = {1: FORMAT_1, 2: FORMAT_2, 3: FORMAT_3, 4: FORMAT_4}
+    rules = {
+        1: FORMAT_1,
+        2: FORMAT_2,
+        3: FORMAT_3,
+        4: FORMAT_4,
+        5: FORMAT_6,
+        6: FORMAT_6,
+    }
     return rules.get(number or 0, CURRENT)
 
 

@@ -74,6 +74,7 @@ class FactoredLogits:
         trained: Logits that replace some of the product's, if any do.
         added: Further products, as of an adapter, with kernels in the same layout.
         cap: If set, each logit z becomes `cap * tanh(z / cap)`.
+        is_class: If set, the result of `mark_classes`. The other logits do not count.
 
     Example:
         >>> logits = FactoredLogits(jnp.ones((1, 2, 3)), jnp.ones((3, 5)), vocab_dim=1)
@@ -87,6 +88,7 @@ class FactoredLogits:
     trained: TokenLogits | None = None
     added: Sequence[Factors] = field(default=(), kw_only=True)
     cap: float | None = field(default=None, kw_only=True)
+    is_class: jax.Array | None = field(default=None, kw_only=True)
     ndim = 3
 
     @property
@@ -105,9 +107,10 @@ class FactoredLogits:
         ]
         subscripts = "ev" if self.vocab_dim else "ve"
         num_classes = self.kernel.shape[self.vocab_dim]
-        is_kept = None
+        is_kept = None if self.is_class is None else self.is_class[None, None]
         if self.trained is not None:
-            is_kept = jnp.ones((1, 1, num_classes), bool)
+            if is_kept is None:
+                is_kept = jnp.ones((1, 1, num_classes), bool)
             is_kept = is_kept.at[..., self.trained.columns].set(False, mode="drop")
         sums = _reduce_blocks(size, subscripts, self.cap, products, classes, is_kept)
         sums = LogitSums(*(a[:, :num_tokens] for a in sums))
@@ -176,17 +179,19 @@ class WholeLogits(FactoredLogits):
     Attributes:
         vocab_group: The devices that split the vocabulary, or None.
         sequence_group: The devices that split the tokens, or None.
+        num_classes: The size of the whole vocabulary, without padding.
     """
 
     vocab_group: DeviceGroup | None = None
     sequence_group: SequenceGroup | None = None
+    num_classes: int = field(kw_only=True)
 
     @property
     def shape(self) -> tuple[int, ...]:
         """The shape of the product over all devices."""
-        groups = None, self.sequence_group, self.vocab_group
-        sizes = zip(super().shape, groups, strict=True)
-        return tuple(size * (group.size if group else 1) for size, group in sizes)
+        num_examples, num_tokens, _ = super().shape
+        num_shares = self.sequence_group.size if self.sequence_group else 1
+        return num_examples, num_tokens * num_shares, self.num_classes
 
     def reduce(self, targets: jax.Array) -> LogitSums:
         """Reduces each token's logits, given its class in `[examples, tokens]`."""
@@ -248,6 +253,15 @@ class FactoringModel(Protocol):
 
     def compute_factored_logits(self, tokens: jax.Array) -> Logits:
         """Like a call of the model, but may return `FactoredLogits`."""
+
+
+def mark_classes(
+    num_local: int, num_classes: int, group: DeviceGroup | None
+) -> jax.Array | None:
+    """Returns which of a device's logits are no padding, or None if none has any."""
+    if group is None or num_local * group.size == num_classes:
+        return None
+    return group.rank * num_local + jnp.arange(num_local) < num_classes
 
 
 @partial(custom_vjp, nondiff_argnums=(0, 1, 2))

@@ -41,6 +41,7 @@ from diamond.runtime.core.models.factored_logits import (
     FrozenLogits,
     Logits,
     WholeLogits,
+    mark_classes,
 )
 from diamond.runtime.core.models.layers import (
     NORMS,
@@ -235,6 +236,7 @@ class TransformerModule(nnx.Module):
         self.blocks = nnx.List(make_block(config, axes) for _ in range(config.layers))
         width = config.width
         local_vocab_size = axes.local_size("vocab", vocab_size)
+        self.vocab_size = vocab_size
         self.vocab_group = axes.tensor if local_vocab_size != vocab_size else None
         self.tensor_group = axes.tensor
         self.sequence_group = axes.sequence
@@ -351,7 +353,10 @@ class TransformerModule(nnx.Module):
         if self.sequence_group is not None:  # The gradients are added in fp32.
             x = self.sequence_group.gather_tokens(widen_to_fp32(x)).astype(x.dtype)
         logits, group = self.compute_logits(x), self.vocab_group
-        return logits if group is None else group.gather_from_group(logits.T).T
+        if group is None:
+            return logits
+        # The last device's logits may end with padding.
+        return group.gather_from_group(logits.T).T[..., : self.vocab_size]
 
     def factor_logits(self, x: jax.Array) -> Logits:
         """Like `compute_logits`, but leaves a long sequence's product to the loss."""
@@ -373,7 +378,13 @@ class TransformerModule(nnx.Module):
         groups = self.vocab_group, self.sequence_group
         if not (is_long(x.shape[1]) or any(groups)):
             return self.compute_logits(x)
-        return WholeLogits(*self._list_factors(x), *groups)
+        num_local, num_classes = self.embed.shape[0], self.vocab_size
+        return WholeLogits(
+            *self._list_factors(x),
+            *groups,
+            num_classes=num_classes,
+            is_class=mark_classes(num_local, num_classes, self.vocab_group),
+        )
 
     def _list_factors(
         self, x: jax.Array

@@ -25,7 +25,11 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
-from diamond.runtime.core.reference.shards import count_devices, find_strategy
+from diamond.runtime.core.reference.shards import (
+    count_batch_shards,
+    count_devices,
+    find_strategy,
+)
 
 Batch = Mapping[str, Any]  # Named arrays with a common leading dim of examples.
 
@@ -97,10 +101,12 @@ def count_batch_parts(scheme: Scheme, task: Task) -> int:
         # codec, within one microbatch of one device. ZeRO's codec needs a part for each
         # device of an `expert` axis, even if no token is dropped.
         num_microbatches = 1 if has_variables else len(order_microbatches(scheme))
-        return count_devices(scheme, Expert, Zero, Rows) * num_microbatches
+        return count_batch_shards(scheme, Expert, Zero, Rows) * num_microbatches
     zero = find_strategy(scheme, Zero)
     is_compressed = zero is not None and zero.compression != NoCompression()
-    return count_devices(scheme, Zero, Rows) if is_compressed or has_variables else 1
+    return (
+        count_batch_shards(scheme, Zero, Rows) if is_compressed or has_variables else 1
+    )
 
 
 def list_compressed_pipelines(scheme: Scheme) -> list[Pipeline]:

@@ -97,7 +97,9 @@ class ReferenceEngine:
         self.task = gathered_loss.gather_over_members(with_codec)
         # Check the original task, because `self.task` may have placeholder variables.
         self._has_variables = task.variables is not None
-        sharding = make_replica_sharding(scheme, task.dims, task.tables)
+        sharding = make_replica_sharding(
+            scheme, task.dims, task.tables, may_pad=not task.is_unpadded
+        )
         mask = task.optimizer_traits.mask_trained
         leaves = walk_leaves(mask(task.abstract_params()) if mask else {})
         frozen = tuple(path for path, is_trained in leaves if not is_trained)

@@ -44,7 +44,11 @@ from diamond.runtime.core.reference import batches
 from diamond.runtime.core.reference.batches import Batch
 from diamond.runtime.core.reference.compression import absmax, cast, own, rotated
 from diamond.runtime.core.reference.compression.blockwise import BlockContext
-from diamond.runtime.core.reference.shards import count_devices, find_strategy
+from diamond.runtime.core.reference.shards import (
+    count_batch_shards,
+    count_devices,
+    find_strategy,
+)
 from diamond.runtime.core.reference.vectors import Array, Tree
 
 _BLOCKS = "blocks"  # The key of the stacked blocks among a model's layers.
@@ -219,7 +223,7 @@ def _count_summed_microbatches(scheme: Scheme, pipeline: Pipeline) -> int:
     count = pipeline.microbatches * count_devices(scheme, Expert)
     zero = find_strategy(scheme, Zero)
     if zero is not None and zero.compression == NoCompression():
-        count *= count_devices(scheme, Zero)
+        count *= count_batch_shards(scheme, Zero)
     return count
 
 

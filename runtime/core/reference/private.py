@@ -38,7 +38,7 @@ from diamond.dsl.vocabulary import Scheme, Zero
 from diamond.dsl.vocabulary.queries.roles import count_unit_rows
 from diamond.runtime.core.reference import jax_ops
 from diamond.runtime.core.reference.batches import Batch, count_examples, split_batch
-from diamond.runtime.core.reference.shards import count_devices
+from diamond.runtime.core.reference.shards import count_batch_shards
 from diamond.runtime.core.reference.state import ReferenceState
 from diamond.runtime.core.reference.vectors import (
     Array,
@@ -94,7 +94,7 @@ def differentiate_members(
     results, variables = [], list(state.variables)
     for member, (tree, shard) in enumerate(zip(params, shards, strict=True)):
         before = variables[member] if variables else None
-        parts = split_batch(shard, count_devices(scheme, Zero))
+        parts = split_batch(shard, count_batch_shards(scheme, Zero))
         pairs = [differentiate(tree, before, part) for part in parts]
         results.append([(np.zeros((), g.dtype), g) for g, _ in pairs])
         if variables:

@@ -19,7 +19,10 @@ from diamond.dsl.legality.parallelism.rows import find_row_exchanges
 from diamond.dsl.vocabulary import Rows, Scheme, Zero
 from diamond.runtime.core.reference.batches import Batch, split_batch
 from diamond.runtime.core.reference.coded import assign_batch_shards
-from diamond.runtime.core.reference.shards import count_devices, find_strategy
+from diamond.runtime.core.reference.shards import (
+    count_batch_shards,
+    find_strategy,
+)
 from diamond.runtime.core.reference.state import ReferenceState
 from diamond.runtime.core.reference.timeline import ReplicaAxis
 from diamond.runtime.core.reference.vectors import get_layout
@@ -46,7 +49,7 @@ def make_row_restorer(
     if find_strategy(scheme, Rows) is None:
         return lambda old, new, batch: new
     find_rows = make_row_finder(scheme, task, evaluates=False)
-    num_parts = count_devices(scheme, Rows, Zero) * scheme.train.accumulate
+    num_parts = count_batch_shards(scheme, Rows, Zero) * scheme.train.accumulate
 
     def restore(
         old: ReferenceState, new: ReferenceState, batch: Batch

@@ -3,17 +3,21 @@
 The reference engine stores replicas unsharded. In the compiled program, however, a
 codec sees only one device's shard of each array (leaf), which affects its scales, top-k
 selection and so on. The engine therefore slices the leaves the same way before every
-exchange. Each parallelism strategy splits at most one dim evenly, in this order:
+exchange. Each parallelism strategy splits at most one dim, in this order:
 
     pipeline  the leading "layers" dim of stacked blocks
     expert    the "expert" dim
-    tensor    the first divisible dim named in `TENSOR_DIMS`
+    tensor    the first divisible dim named in `TENSOR_DIMS`, or a vocabulary of at
+              least as many tokens as the square of its size
     features  the "features" dim, which matches the columns of the data
-    zero      the largest divisible dim after the splits above (the first, if tied)
+    zero      the largest divisible dim after the splits above (the first, if tied);
+              without one, and from 256 values on, the dim that no other strategy
+              splits and that needs the smallest share of padding
     rows      the first dim of its tables, which no other strategy splits
 
 A leaf without a suitable dim is replicated, and all its devices exchange it
-identically.
+identically. All shards of a leaf are equally long, so the last may reach beyond its
+end. A codec gets zeros there, and its results for them are dropped.
 """
 
 import math
@@ -24,15 +28,23 @@ from typing import TypeVar
 
 import numpy as np
 
+from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import Expert, Features, Pipeline, Rows, Tensor, Zero
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.core.reference.vectors import Layout, Leaves, Tree, walk_leaves
+from diamond.runtime.core.reference.vectors import (
+    Array,
+    Layout,
+    Leaves,
+    Tree,
+    walk_leaves,
+)
 
 Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.
 DeviceSlices = tuple[Slices, ...]  # One device's shard of every leaf.
 LeafSlices = list[tuple[int, Slices]]  # Pairs of a leaf index and a shard of that leaf.
 S = TypeVar("S")
 TENSOR_DIMS = ("heads", "kv_heads", "mlp", "vocab")
+EXPERT_AXIS = "(expert)"  # No axis of a scheme can have this name.
 
 
 @dataclass(frozen=True)
@@ -42,12 +54,15 @@ class ReplicaSharding:
     Attributes:
         num_stages: Number of pipeline stages.
         expert_size: Size of the expert-parallel axis.
-        zero_size: Size of the ZeRO axis.
+        zero_size: Number of devices along ZeRO's axes other than that of `expert`.
         tensor_size: Size of the tensor-parallel axis.
         feature_size: Size of the feature-parallel axis.
         dims: Logical dim names by leaf path, e.g. `{"out/w": ("mlp", "embed")}`.
         rows_size: Size of the axis of `rows`.
         by_rows: The paths of the tables that it deals out.
+        zero_order: ZeRO's axes with their sizes, by whose ranks it numbers its shards
+            row-major. That of `expert` has the name `EXPERT_AXIS`.
+        may_pad: Whether a dim that the devices do not divide may be split.
     """
 
     num_stages: int = 1
@@ -58,6 +73,8 @@ class ReplicaSharding:
     dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     rows_size: int = 1
     by_rows: tuple[str, ...] = ()
+    zero_order: tuple[tuple[str, int], ...] = ()
+    may_pad: bool = True
 
     @property
     def grid(self) -> tuple[int, ...]:
@@ -86,12 +103,13 @@ class ReplicaSharding:
         ]
 
     def slices_by_zero_group(self, layout: Layout) -> list[list[DeviceSlices]]:
-        """Returns the slices indexed `[group][ZeRO rank][leaf]`.
+        """Returns the slices indexed `[group][rank][leaf]`.
 
-        A group consists of the devices that differ only in their ZeRO rank.
+        A group consists of the devices that differ only along ZeRO's last axis.
         """
-        slices = self.slices_by_device(layout)
-        return [[slices[i] for i in group] for group in list_groups(self.grid, axis=2)]
+        slices, (_, size) = self.slices_by_device(layout), self.zero_order[-1]
+        grid = (*self.grid[:2], self.zero_size // size, size, *self.grid[3:])
+        return [[slices[i] for i in group] for group in list_groups(grid, axis=3)]
 
     def split_by_layer(self, layout: Layout) -> "ReplicaSharding":
         """Returns a sharding that only splits stacked blocks into single layers."""
@@ -113,7 +131,7 @@ class ReplicaSharding:
 
         def split(dim: int, num_shards: int, rank: int) -> None:
             """Narrows `dim` to the `rank`-th of `num_shards` equal parts."""
-            sizes[dim] //= num_shards
+            sizes[dim] = math.ceil(sizes[dim] / num_shards)
             starts[dim] += rank * sizes[dim]
 
         if names[:1] == ("layers",):
@@ -121,16 +139,36 @@ class ReplicaSharding:
         if "expert" in names:
             split(names.index("expert"), self.expert_size, expert_rank)
         for dim, name in enumerate(names):
-            if name in TENSOR_DIMS and shape[dim] % self.tensor_size == 0:
+            is_long = name == "vocab" and shape[dim] >= self.tensor_size**2
+            is_even = name in TENSOR_DIMS and shape[dim] % self.tensor_size == 0
+            if is_even or (is_long and self.may_pad):
                 split(dim, self.tensor_size, tensor_rank)
                 break
         if "features" in names:
             split(names.index("features"), self.feature_size, feature_rank)
         # ZeRO subdivides the result, although its axis precedes `tensor` in the grid.
-        divisible = [dim for dim, n in enumerate(sizes) if n % self.zero_size == 0]
-        if divisible:
-            split(max(divisible, key=lambda dim: sizes[dim]), self.zero_size, zero_rank)
+        count, rank = self._find_zero_shard(zero_rank, expert_rank, "expert" in names)
+        dims = [dim for dim, n in enumerate(sizes) if n % count == 0]
+        if not dims and self.may_pad and math.prod(sizes) >= 256:
+            dims = [dim for dim, n in enumerate(sizes) if n == shape[dim]]
+        if dims:
+            growth = {d: count * math.ceil(sizes[d] / count) / sizes[d] for d in dims}
+            least = [dim for dim in dims if growth[dim] == min(growth.values())]
+            split(max(least, key=lambda dim: sizes[dim]), count, rank)
         return tuple(slice(i, i + size) for i, size in zip(starts, sizes, strict=True))
+
+    def _find_zero_shard(
+        self, zero_rank: int, expert_rank: int, is_expert: bool
+    ) -> tuple[int, int]:
+        """Returns the number of a leaf's ZeRO shards, and the index of a device's."""
+        order = dict(self.zero_order)
+        if is_expert or EXPERT_AXIS not in order:
+            return self.zero_size, zero_rank
+        # The rank along the axis of `expert` is one more digit of the index.
+        after = math.prod(list(order.values())[list(order).index(EXPERT_AXIS) + 1 :])
+        high, low = divmod(zero_rank, after)
+        index = (high * self.expert_size + expert_rank) * after + low
+        return self.zero_size * self.expert_size, index
 
 
 UNSHARDED = ReplicaSharding()
@@ -153,8 +191,46 @@ def count_devices(scheme: Scheme, *classes: type) -> int:
     return math.prod(find_strategy_axes(scheme, *classes).values())
 
 
+def find_batch_axes(scheme: Scheme, *classes: type) -> dict[str, int]:
+    """Like `find_strategy_axes`, without those on which `sequence` splits tokens."""
+    tokens = find_strategy_axes(scheme, vocabulary.Sequence)
+    axes = find_strategy_axes(scheme, *classes)
+    return {name: size for name, size in axes.items() if name not in tokens}
+
+
+def count_batch_shards(scheme: Scheme, *classes: type) -> int:
+    """Returns the number of parts into which these strategies split the examples."""
+    return math.prod(find_batch_axes(scheme, *classes).values())
+
+
+def find_zero_codec_axis(scheme: Scheme) -> str | None:
+    """Returns the outermost axis that ZeRO has to itself, if ZeRO has a codec."""
+    zero, shared = find_strategy(scheme, Zero), find_strategy_axes(scheme, Expert)
+    if zero is None or zero.compression == vocabulary.NoCompression():
+        return None
+    axes = find_batch_axes(scheme, Zero).items()
+    return next((name for name, size in axes if size > 1 and name not in shared), None)
+
+
+def _order_zero_axes(scheme: Scheme) -> tuple[tuple[str, int], ...]:
+    """Returns ZeRO's axes from the innermost outwards, but that of a codec last."""
+    sizes, experts = (
+        find_strategy_axes(scheme, Zero),
+        find_strategy_axes(scheme, Expert),
+    )
+    last = find_zero_codec_axis(scheme)
+    names = [name for name in reversed(sizes) if name != last] + (
+        [last] if last else []
+    )
+    return tuple((EXPERT_AXIS if x in experts else x, sizes[x]) for x in names)
+
+
 def make_replica_sharding(
-    scheme: Scheme, dims: Tree | None, tables: Sequence[str] = ()
+    scheme: Scheme,
+    dims: Tree | None,
+    tables: Sequence[str] = (),
+    *,
+    may_pad: bool = True,
 ) -> ReplicaSharding:
     """Returns the sharding implied by a scheme's parallelism strategies.
 
@@ -163,29 +239,41 @@ def make_replica_sharding(
         dims: The parameter tree with a tuple of logical dim names at each leaf, or None
             if the model does not name its dims.
         tables: The paths of the model's embedding tables.
+        may_pad: As in `ReplicaSharding`.
     """
+    zero_order = _order_zero_axes(scheme)
     dense = getattr(find_strategy(scheme, Rows), "exclude", ("*",))
     return ReplicaSharding(
         num_stages=count_devices(scheme, Pipeline),
         expert_size=count_devices(scheme, Expert),
-        zero_size=count_devices(scheme, Zero),
+        zero_size=math.prod(size for name, size in zero_order if name != EXPERT_AXIS),
         tensor_size=count_devices(scheme, Tensor),
         feature_size=count_devices(scheme, Features),
         dims={path: tuple(names) for path, names in walk_leaves(dims or {})},
         rows_size=count_devices(scheme, Rows),
         by_rows=tuple(t for t in tables if not any(fnmatchcase(t, p) for p in dense)),
+        zero_order=zero_order,
+        may_pad=may_pad,
     )
 
 
 def take_slices(leaves: Leaves, selection: LeafSlices) -> Leaves:
-    """Returns views of the selected shards."""
-    return [leaves[index][slices] for index, slices in selection]
+    """Returns the selected shards, with zeros where they reach beyond their leaves."""
+
+    def take(leaf: Array, slices: Slices) -> Array:
+        part = leaf[slices]
+        sizes = zip(slices, part.shape, strict=True)
+        widths = [(0, each.stop - each.start - size) for each, size in sizes]
+        return np.pad(part, widths) if any(missing for _, missing in widths) else part
+
+    return [take(leaves[index], slices) for index, slices in selection]
 
 
 def put_slices(leaves: Leaves, selection: LeafSlices, shards: Leaves) -> None:
     """Overwrites the selected shards in place."""
     for (index, slices), shard in zip(selection, shards, strict=True):
-        leaves[index][slices] = shard
+        inside = tuple(map(slice, leaves[index][slices].shape))
+        leaves[index][slices] = np.asarray(shard)[inside]
 
 
 def list_groups(sizes: tuple[int, ...], axis: int) -> tuple[tuple[int, ...], ...]:

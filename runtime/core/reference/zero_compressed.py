@@ -8,7 +8,8 @@ of the examples, and sends shard j of it through a block codec C to device j:
     g[j] = (sum_i C(p_i)[j]) / N, for every shard j
 
 Without error feedback, e_i stays 0, as in the paper. Other parallelism strategies shard
-the model first, and each resulting *ZeRO group* of N devices runs this independently.
+the model first, as do ZeRO's other axes, and each resulting *ZeRO group* of N devices
+runs this independently.
 
 The arrays (leaves) of one layer are compressed together as a *bucket* of N pieces.
 Piece j holds shard j of each leaf, zero-padded to complete blocks. A leaf is averaged
@@ -26,7 +27,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from diamond.dsl.vocabulary import Expert, NoCompression, Scheme, Term, Zero
+from diamond.dsl.vocabulary import Expert, Scheme, Term, Zero
 from diamond.dsl.vocabulary.plugins import get_term_kind
 from diamond.runtime.core.reference import compression, shards, vectors
 from diamond.runtime.core.reference.compression.blockwise import Residual
@@ -49,12 +50,12 @@ class CompressedReduceScatter:
     """Simulates the quantized gradient reduction within one replica.
 
     Attributes:
-        axis_name: Name of the ZeRO mesh axis.
+        axis_name: Name of the mesh axis over which the codec acts, of size N >= 2.
         codec: Settings of a block codec, e.g. `Int4()`.
-        sharding: Layout of the replica over its devices, with `zero_size` N >= 2.
+        sharding: Layout of the replica over its devices.
         seed: The run's `train.seed`.
         batch_axes: Sizes by name, in mesh order, of the axes that split the replica's
-            examples. These are `axis_name` and any expert-parallel axis.
+            examples. These include `axis_name` and any expert-parallel axis.
         frozen: See `ExchangeContext`.
     """
 
@@ -74,7 +75,7 @@ class CompressedReduceScatter:
             pieces = shards.take_slices(leaves, bucket)
             context = self._make_context(layout, bucket, step=0, replica_index=0)
             residual = compression.init(self.codec, pieces, 1, context)
-            return (residual,) * self.sharding.zero_size
+            return (residual,) * self.batch_axes[self.axis_name]
 
         groups = self._iter_buckets(layout)
         return tuple(tuple(map(init_bucket, buckets)) for buckets in groups)
@@ -114,7 +115,7 @@ class CompressedReduceScatter:
                     residuals[group_index][bucket_index],
                     self._make_context(layout, bucket, state.step, replica_index),
                     # Every bucket of every device gets a separate noise stream.
-                    rank_offset=num_sent * self.sharding.zero_size,
+                    rank_offset=num_sent * len(grads),
                 )
                 num_sent += any(layout.paths[k] not in self.frozen for k, _ in bucket)
                 pieces = map(vectors.average_decoded, zip(*decoded, strict=True))
@@ -165,12 +166,12 @@ def make_compressed_reduce_scatter(
         ValueError: If ZeRO's codec is not a block codec.
     """
     zero = shards.find_strategy(scheme, Zero)
-    if zero is None or sharding.zero_size == 1 or zero.compression == NoCompression():
+    axis_name = shards.find_zero_codec_axis(scheme)
+    if zero is None or axis_name is None:
         return None
     if get_term_kind(zero.compression) not in BLOCK_CODECS:
         raise ValueError(f"`zero` requires a block codec, got {zero.compression}")
-    [axis_name] = shards.find_strategy_axes(scheme, Zero)
-    batch_axes = shards.find_strategy_axes(scheme, Zero, Expert)
+    batch_axes = shards.find_batch_axes(scheme, Zero, Expert)
     return CompressedReduceScatter(
         axis_name, zero.compression, sharding, scheme.train.seed, batch_axes, frozen
     )

@@ -9,6 +9,7 @@ Cross-entropy also accepts logits whose class dim is sharded over devices, and t
 
 import functools
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import jax
@@ -25,6 +26,7 @@ from diamond.runtime.core.models.factored_logits import (
     FactoredLogits,
     Logits,
     TargetLogits,
+    mark_classes,
 )
 from diamond.runtime.core.tasks.targets import to_classes
 
@@ -75,15 +77,14 @@ def _apply_cross_entropy(
 ) -> jax.Array | Mean:
     """Computes the cross-entropy with its options, for targets in any encoding."""
     if logits.shape[-1] == num_outputs:
-        # Logits are replicated if the group size does not divide the number of classes.
-        group = None
-    num_classes = logits.shape[-1] * (1 if group is None else group.size)
+        group = None  # Every device has all classes.
+    num_classes = logits.shape[-1] if group is None else num_outputs
+    assert num_classes is not None
+    settings = group, config.smoothing, config.z_loss, num_classes
     classes = to_classes(targets, (*logits.shape[:-1], num_classes), config.ignore)
     if not config.is_weighted:
-        return cross_entropy(logits, classes, group, config.smoothing, config.z_loss)
-    losses = _compute_target_losses(
-        logits, classes, group, config.smoothing, config.z_loss
-    )
+        return cross_entropy(logits, classes, *settings)
+    losses = _compute_target_losses(logits, classes, *settings)
     is_counted = jnp.ones(classes.shape, bool)
     if config.ignore is not None:
         is_counted = classes != config.ignore
@@ -132,6 +133,7 @@ def cross_entropy(
     group: DeviceGroup | None = None,
     smoothing: float = 0.0,
     z_loss: float = 0.0,
+    num_classes: int | None = None,
 ) -> jax.Array:
     """Computes the softmax cross-entropy with integer targets, in nats.
 
@@ -142,6 +144,7 @@ def cross_entropy(
             the call must run inside `shard_map`. The logits are never gathered.
         smoothing: Fraction of the target probability that is spread over all classes.
         z_loss: Weight of `log(Z)**2`, where Z is the softmax's normalizer.
+        num_classes: Their number, if the last slice of `group` ends with padding.
 
     Returns:
         Losses of shape `[examples]`, averaged over any token dims. An out-of-range
@@ -159,7 +162,10 @@ def cross_entropy(
             f"logits have shape {logits.shape} and targets {targets.shape}: a cross "
             "entropy needs `[..., classes]` and `[...]`"
         )
-    losses = _compute_target_losses(logits, targets, group, smoothing, z_loss)
+    num_classes = num_classes or logits.shape[-1] * (group.size if group else 1)
+    losses = _compute_target_losses(
+        logits, targets, group, smoothing, z_loss, num_classes
+    )
     return jnp.mean(losses.reshape(len(targets), -1), axis=1)
 
 
@@ -169,13 +175,16 @@ def _compute_target_losses(
     group: DeviceGroup | None,
     smoothing: float,
     z_loss: float,
+    num_classes: int,
 ) -> jax.Array:
     """Returns the loss of each target, `[examples, ...]`."""
     if targets.dtype.itemsize < 4:
         targets = targets.astype(jnp.int32)  # class indices could overflow
     shard_width = logits.shape[-1]
-    num_classes = shard_width * (1 if group is None else group.size)
     offset = 0 if group is None else group.rank.astype(targets.dtype) * shard_width
+    is_class = mark_classes(shard_width, num_classes, group)
+    if isinstance(logits, FactoredLogits) and is_class is not None:
+        logits = replace(logits, is_class=is_class)
     if isinstance(logits, FactoredLogits | TargetLogits):
         lse, target_logits, logit_sums = logits.reduce(targets - offset)
         # The normalizer is unchanged if one class stands for all of this device's.
@@ -186,7 +195,9 @@ def _compute_target_losses(
         # Use a masked sum, because the gradient of a gather would be a scatter.
         is_target = classes == targets[..., None]
         target_logits = jnp.sum(jnp.where(is_target, logits, 0), axis=-1)
-        logit_sums = jnp.sum(logits, axis=-1)
+        logit_sums = jnp.sum(logits, axis=-1, where=is_class)
+        if is_class is not None:
+            logits = jnp.where(is_class, logits, -jnp.inf)
     if smoothing:
         mean_logits = logit_sums / num_classes
         target_logits = (1 - smoothing) * target_logits + smoothing * mean_logits

@@ -28,7 +28,7 @@ from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary.queries.roles import find_site_axis, replicas_agree_after
 from diamond.runtime.base.processes import ALONE, Peers
 from diamond.runtime.base.processes.arrays import gather_to_host
-from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.run_layout import PADDED, RunDirectory
 from diamond.runtime.core.checkpoints.compatibility import is_resharded
 from diamond.runtime.core.checkpoints.identity import Meta
 from diamond.runtime.core.data import Batch, Dataset
@@ -64,6 +64,7 @@ class MeshEngine(Backend):
         self._count_bytes = make_byte_counter(program.plan)
         self._may_refuse_batch = choose_placement(program.plan).may_refuse_batch
         self.rows, self.frozen_tensors = program.rows, find_frozen_tensors(program.plan)
+        self.padding = program.executables.padding
         self.devices = list(program.mesh.devices.flat)
 
     def prepare(self, batch: Batch) -> Any:
@@ -122,7 +123,8 @@ class MeshEngine(Backend):
             replicas=saved_scheme.replicas,
             hardware=(),
         )
-        task = assign_dim_names(scheme, program.task)
+        task = program.task._replace(is_unpadded=PADDED not in saved)
+        task = assign_dim_names(scheme, task)
         return plan_scheme(scheme, task, program.executables.batch_shapes), program.plan
 
     def reset_exchanges(
@@ -141,7 +143,10 @@ class MeshEngine(Backend):
         return state._replace(optimizer=replace_numbers(state.optimizer, stacked))
 
     def distill(self, session: Session, state: State) -> Engine:
-        members = gather_to_host(self.core.executables.consolidate(state))
+        executables = self.core.executables
+        members = executables.padding.to_true(
+            gather_to_host(executables.consolidate(state))
+        )
         return compile_student(
             session.scheme, session.task, members, session.data, session.list_devices()
         )

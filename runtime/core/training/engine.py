@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol
 
 import jax
 
+from diamond.compiler.parallelism.padding import NO_PADDING, Padding
 from diamond.compiler.parallelism.rows import RowError
 from diamond.compiler.plan import Plan, TensorSpec
 from diamond.runtime.base.processes.arrays import average_local_shards
@@ -69,6 +70,7 @@ class Engine(Protocol):
         step_examples: The number of examples that a step trains on, or None if that is
             the size of its batch.
         frozen_tensors: Parameters that no step changes.
+        padding: How the state pads the parameters that its devices do not divide.
         may_diverge: Whether parts of a healthy state may be non-finite.
         devices: All devices that take part in a step.
         logs_every_step: Whether a step takes so long that it is logged at once.
@@ -78,6 +80,7 @@ class Engine(Protocol):
     rows: slice = ALL_ROWS
     step_examples: int | None = None
     frozen_tensors: Sequence[TensorSpec] = ()
+    padding: Padding = NO_PADDING
     may_diverge: bool = False
     devices: Sequence[jax.Device] = ()
     logs_every_step: bool = False

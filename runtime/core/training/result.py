@@ -118,7 +118,11 @@ class TrainingResult:
         member = self.member if member is None else member
         resume_precision(program.scheme.train.precision)
         stacking = find_stacking(program.scheme, path=program.task.block_use.path)
-        reader = CheckpointReader(self.checkpoint.parent, stacking=stacking)
+        reader = CheckpointReader(
+            self.checkpoint.parent,
+            stacking=stacking,
+            padding=program.executables.padding,
+        )
         step = self.steps if self.best_step is None else self.best_step
         if reader.matches(step, program.abstract_state):
             with keep_precision():

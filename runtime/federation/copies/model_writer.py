@@ -131,6 +131,7 @@ class ModelWriter:
                     groups[-1][path] = layout
             for group in groups:
                 made = program.executables.initializer.init_selected(group, key)
+                made = program.executables.padding.to_true(made)
                 for path, (_, shape) in group.items():
                     yield path, np.asarray(made.pop(path)).reshape(shape)
 

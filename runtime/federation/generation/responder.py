@@ -126,7 +126,8 @@ class Responder:
         # These are the weights that an evaluation takes, such as those of `average`.
         if not self._decoder.reads_variables:
             state = state._replace(variables=None)
-        self._layers = {True: self._executables.consolidate(state, keeps_dims=True)}
+        layers = self._executables.consolidate(state, keeps_dims=True)
+        self._layers = {True: self._executables.padding.to_true(layers)}
         largest = self._decoder.list_inputs(self._part, self._decoder.max_chunk)
         self.max_bytes = count_bytes(largest)
         return Decoded()

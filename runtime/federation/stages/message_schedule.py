@@ -169,7 +169,8 @@ def _plan_means(
         for site in range(num_stages, job.hosted.num_hosts):
             stage = job.hosted.grid.locate(site).stage
             own = get_program(stage).island.program
-            trained, _ = own.executables.frozen.split(own.task.abstract_params())
+            shapes = own.executables.padding.to_stored(own.task.abstract_params())
+            trained, _ = own.executables.frozen.split(shapes)
             messages[Route(site, (stage,), evaluation.REPLICA)] = [_to_form(trained)]
     return messages
 

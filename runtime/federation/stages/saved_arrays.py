@@ -27,10 +27,11 @@ class SavedArrays:
     def __init__(self, spec: PipelineSpec, stage: int) -> None:
         program = spec.get_program(stage).island.program
         base = frozen.FrozenWeights(find_frozen_tensors(program.plan), ALONE)
-        self._records = leaves.record_leaves(program.abstract_state)
+        state = program.executables.padding.to_true(program.abstract_state)
+        self._records = leaves.record_leaves(state)
         self.trained: NamedLayouts = {
             name: (x.dtype.name, x.shape)
-            for name, x in leaves.to_targets(program.abstract_state).items()
+            for name, x in leaves.to_targets(state).items()
             if name != "step" and name not in base
         }
         self.model = spec.list_model(stage).trained

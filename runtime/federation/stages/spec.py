@@ -295,7 +295,8 @@ class PipelineSpec(RunSpec):
         frozen = {tensor.path for tensor in find_frozen_tensors(program.plan)}
         holders = find_holders(self.job.parts)
         model = StageModel({}, {})
-        for name, x in leaves.to_targets(program.abstract_state).items():
+        state = program.executables.padding.to_true(program.abstract_state)
+        for name, x in leaves.to_targets(state).items():
             field, _, path = name.partition("/")
             # All stages hold the model's variables, and several may hold a parameter.
             # The first of them supplies it.

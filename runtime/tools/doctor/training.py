@@ -204,8 +204,9 @@ def check_training(name: str, num_devices: int, out: Path, peers: Peers) -> Resu
             store.save(int(state.step), state, {})
             state = store.restore(int(state.step), abstract_state(state))
     state = _train(engine, session, state, NUM_STEPS)
-    actual = gather_to_host(session.program.executables.consolidate(state))
-    return _judge(case, session, actual)
+    executables = session.program.executables
+    actual = gather_to_host(executables.consolidate(state))
+    return _judge(case, session, executables.padding.to_true(actual))
 
 
 def _judge(case: Case, session: Session, actual: Any) -> Result:

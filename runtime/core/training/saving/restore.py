@@ -202,7 +202,7 @@ class StagePlace(ReplicaPlace):
         own = leaves.name_leaves(self.abstract)
         saved = tuple(
             leaf
-            for leaf in store.open_separate(step).records
+            for leaf in store.open_separate(step, self.abstract).records
             if leaf.name in own or get_state_prefix(leaf.name).endswith(self._suffix)
         )
         names = resize.find_per_replica_names(self.abstract, self._axis)

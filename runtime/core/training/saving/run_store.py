@@ -21,14 +21,16 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from diamond.compiler.parallelism.padding import NO_PADDING, Padding, find_padding
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.step.frozen import find_frozen_tensors
+from diamond.dsl.vocabulary.queries.roles import list_padding_axes
 from diamond.runtime.base.processes.finite_check import FiniteCheck
 from diamond.runtime.base.processes.frozen_check import check_frozen, record_checksums
 from diamond.runtime.base.processes.peer_failure import as_peer_failure
 from diamond.runtime.base.processes.peers import ALONE, Peers, fail_together
-from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.base.storage.run_layout import PADDED, RunDirectory
 from diamond.runtime.base.system.background import run_in_background
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.checkpoints import (
@@ -77,6 +79,7 @@ class RunStore:
             allows that, since some members may diverge while the best one is fine.
         model_files: The files of an imported model, which are saved with `inputs`.
         place: The place at which the data was opened, if checkpoints are to record it.
+        padding: How the states pad their parameters. Checkpoints have the true shapes.
         checkpoints: The underlying files. Call `wait` before reading them.
         latest_step: Step of the newest checkpoint, or None if there is none. It is on
             disk once `wait` has returned.
@@ -93,6 +96,7 @@ class RunStore:
     may_diverge: bool = False
     model_files: Mapping[str, bytes] = field(default_factory=dict)
     place: Place | None = None
+    padding: Padding = NO_PADDING
 
     def __post_init__(self) -> None:
         # The thread that writes a checkpoint talks to the other processes while the
@@ -110,6 +114,7 @@ class RunStore:
             peers=self._write_peers,
             frozen_tensors=self.frozen_tensors,
             stacking=stacks.read_stacking(self.meta, self.run.path),
+            padding=self.padding,
         )
         self.latest_step: int | None = None
         self.saved_steps: set[int] = set()
@@ -272,6 +277,8 @@ def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
         meta[stacks.PATH_KEY] = path
     if packings := session.task.packings:
         meta[PACKINGS] = {path: [*packing] for path, packing in packings.items()}
+    if list_padding_axes(session.scheme) and not session.task.is_unpadded:
+        meta[PADDED] = True
     if session.code_digests:
         meta[identity.CODE] = session.code_digests
     return meta
@@ -309,4 +316,5 @@ def open_store(
         may_diverge=may_diverge,
         model_files=session.model_files,
         place=session.place,
+        padding=engine.padding if engine else find_padding(session.plan),
     )

@@ -140,10 +140,23 @@ def _load_sharded(tensor: LazyTensor, like: jax.Array) -> jax.Array:
         if str(index) not in shards:
             shape = like.sharding.shard_shape(like.shape)
             shards[str(index)] = _allocate_aligned(shape, like.dtype)
-            read_into(shards[str(index)], tensor, index or ())
+            _read_padded(shards[str(index)], tensor, index or ())
         return shards[str(index)]
 
     return jax.make_array_from_callback(like.shape, like.sharding, read)
+
+
+def _read_padded(
+    shard: NDArray[Any], tensor: LazyTensor, index: tuple[slice, ...]
+) -> None:
+    """Fills a shard from a tensor, and with zeros where it reaches beyond its end."""
+    ranges = [range(size)[part] for part, size in zip(index, tensor.shape, strict=True)]
+    front: Any = (*(slice(len(each)) for each in ranges), ...)
+    inside = shard[front]
+    if inside.shape != shard.shape:
+        shard.fill(0)
+    if inside.size:
+        read_into(inside, tensor, tuple(slice(x.start, x.stop) for x in ranges))
 
 
 def _allocate_aligned(shape: tuple[int, ...], dtype: np.dtype[Any]) -> NDArray[Any]:
