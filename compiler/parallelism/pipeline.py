@@ -34,12 +34,15 @@ F. With a small head, that stage waits for the others, and with a large one they
 for it, most of all under `interleaved`. `diamondc explain` therefore weighs each tick
 by the FLOPs of its passes, and states the idle share of every stage.
 
-Stages with one chunk each may differ in their numbers of blocks. By default, the cut is
-as even as it can be, so 30 blocks in four stages are 8, 8, 7 and 7. With `blocks`, a
-last stage with a large head can be given fewer. A stage computes only its own blocks,
-but it has memory for as many as the deepest stage, and replicas also exchange that
-padding. Under `zero_bubble`, only as many blocks of a stage as the shallowest one has
-leave their weight gradients to W.
+Stages may differ in their numbers of blocks. By default, the cut is as even as it can
+be, so 30 blocks in four stages are 8, 8, 7 and 7. With `blocks`, a last stage with a
+large head can be given fewer. A stage computes only its own blocks, but it has memory
+for as many as the deepest stage, and replicas also exchange that padding. Under
+`zero_bubble`, only as many blocks of a stage as the shallowest one has leave their
+weight gradients to W.
+
+Under `interleaved`, each stage divides its blocks among its chunks in the same way, so
+7 blocks in two chunks are 4 and 3. A chunk that gets no block passes its input on.
 
 The first stage runs the embedding, and the last stage runs the final norm, the head and
 the loss. Because all devices execute one SPMD program, the parameters of these two
@@ -144,7 +147,7 @@ def count_microbatches(axes: Sequence[MeshAxis]) -> int:
 
 def pipeline_value_and_grad(
     axis: MeshAxis,
-    stage_blocks: tuple[int, ...],
+    chunk_blocks: tuple[int, ...],
     parts: PipelineParts,
     grad_scale: float = 1.0,
 ) -> Callable[[Any, Any, Any], tuple[Any, Any, Any]]:
@@ -152,7 +155,7 @@ def pipeline_value_and_grad(
 
     Args:
         axis: Mesh axis with the `pipeline` strategy.
-        stage_blocks: The number of blocks of each stage.
+        chunk_blocks: The number of blocks of each chunk, in the order of the model.
         parts: The model's embedding, block and loss functions.
         grad_scale: Factor applied to the gradients but not to the returned loss.
 
@@ -187,7 +190,7 @@ def pipeline_value_and_grad(
         local_vars = _select_local_variables(group, variables, blocks)
         stage = Stage(
             table,
-            stage_blocks,
+            chunk_blocks,
             parts,
             grad_scale,
             ends,

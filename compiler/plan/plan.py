@@ -91,7 +91,7 @@ class Plan:
         skip_spikes: The threshold for skipping a step, as in `Train.skip_spikes`.
         idle_shares: For each stage of a pipeline, the share of the gradient's time for
             which it waits. It is empty until the step's work has been counted.
-        stage_blocks: The number of blocks of each stage of a pipeline, if they differ.
+        stage_blocks: The number of blocks of each chunk of a pipeline, if they differ.
             The stacked `tensors` then include rows of padding.
         balance: The weight of the balance loss, if the model has `experts` of its own.
 

@@ -7,8 +7,9 @@ intermediate representation) and verify the predicted traffic. There are six for
     diamond:NAME    The collective belongs to the exchange between replicas
                     or parallelism strategy called NAME.
     turns:A,BofN    The collective is in a branch of an N-tick pipeline loop. Stage 0
-                    takes the branch A times, stage 1 takes it B times, and so on.
-    stages:1,0      Within that branch, only the stages with a 1 run the collective,
+                    takes the branch A times, stage 1 takes it B times, and so on. With
+                    several chunks per stage, each count is a sum over them, as in 2+1.
+    stages:1,0      Within that branch, only the chunks with a 1 run the collective,
                     since it belongs to a block that the others lack.
     part:NAME       The branch computes the part of the model called NAME, such as the
                     head. This form serves to count work, not traffic.
@@ -37,7 +38,7 @@ _STAGES_PREFIX = "stages:"
 _PART_PREFIX = "part:"
 _MAX_READABLE_CHARS = 60
 _SCOPE_PATTERN = re.compile(SCOPE + r"([\w.]+)")
-_BRANCH_PATTERN = re.compile(_BRANCH_PREFIX + r"([0-9,]+)of([0-9]+)")
+_BRANCH_PATTERN = re.compile(_BRANCH_PREFIX + r"([0-9,+]+)of([0-9]+)")
 _STAGES_PATTERN = re.compile(_STAGES_PREFIX + r"([01,]+)")
 _PART_PATTERN = re.compile(_PART_PREFIX + r"(\w+)")
 
@@ -60,12 +61,15 @@ def parse_innermost_scope(name_stack: str) -> str | None:
     return names[-1] if names else None
 
 
-def name_branch_scope(counts: Sequence[int], num_ticks: int) -> str:
+def name_branch_scope(
+    counts: Sequence[int], num_ticks: int, num_chunks: int = 1
+) -> str:
     """Returns a scope that records how often each pipeline stage takes a branch.
 
     Args:
-        counts: For each stage, the number of ticks at which it takes the branch.
+        counts: For each chunk of the model, the number of ticks that take the branch.
         num_ticks: Total number of iterations of the pipeline loop.
+        num_chunks: The number of chunks per stage, which are assigned round-robin.
 
     Example:
         >>> parse_branch_fractions(
@@ -73,7 +77,9 @@ def name_branch_scope(counts: Sequence[int], num_ticks: int) -> str:
         ... )
         (Fraction(1, 2), Fraction(1, 4))
     """
-    return f"{_BRANCH_PREFIX}{','.join(map(str, counts))}of{num_ticks}"
+    num_stages = len(counts) // num_chunks
+    sums = ("+".join(map(str, counts[i::num_stages])) for i in range(num_stages))
+    return f"{_BRANCH_PREFIX}{','.join(sums)}of{num_ticks}"
 
 
 def name_rows_scope(num_used: int, num_rows: int) -> str:
@@ -109,7 +115,7 @@ def _parse_fraction(form: str, name_stack: str) -> Fraction:
 
 
 def name_stages_scope(takes_part: Sequence[bool]) -> str:
-    """Returns a scope for code within a branch that only some of the stages run."""
+    """Returns a scope for code within a branch that only some of the chunks run."""
     return _STAGES_PREFIX + ",".join(str(int(flag)) for flag in takes_part)
 
 
@@ -123,9 +129,11 @@ def parse_branch_fractions(name_stack: str) -> tuple[Fraction, ...]:
     if not branches:
         return ()
     text, num_ticks = branches[-1]
-    counts = [int(count) for count in text.split(",")]
+    stages = [stage.split("+") for stage in text.split(",")]
+    counts = [int(count) for chunk in zip(*stages, strict=True) for count in chunk]
     for flags in _STAGES_PATTERN.findall(name_stack):
         counts = [n * int(f) for n, f in zip(counts, flags.split(","), strict=True)]
+    counts = [sum(counts[stage :: len(stages)]) for stage in range(len(stages))]
     # Exact fractions give whole counts when callers multiply by the trip count.
     return tuple(Fraction(count, int(num_ticks)) for count in counts)
 

@@ -31,7 +31,9 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     drop_blocks,
     find_first_block,
+    has_equal_strides,
     lift_blocks,
+    list_first_rows,
     lower_blocks,
 )
 from diamond.compiler.parallelism.zero_gather import ZeroGather
@@ -262,10 +264,13 @@ def _measure_in_stages(
     num_stages, num_chunks = axis.size, axis.strategy.chunks
     model = lift_blocks(model, task.block_use.path)
     ends, parts = drop_blocks(model), split_microbatches(batch, count)
-    stage_blocks, width = task.stage_blocks, task.bottleneck_width
+    chunk_blocks, width = task.stage_blocks, task.bottleneck_width
     num_rows = num_stages * len(jax.tree.leaves(model[BLOCKS])[0])
+    # Chunks of unequal depth stay together, and are found by their first rows.
+    num_slices = num_chunks if has_equal_strides(chunk_blocks, num_chunks) else 1
+    first_rows = list_first_rows(chunk_blocks, num_chunks)
     chunks = jax.tree.map(
-        lambda x: x.reshape(num_chunks, -1, *x.shape[1:]), model[BLOCKS]
+        lambda x: x.reshape(num_slices, -1, *x.shape[1:]), model[BLOCKS]
     )
 
     def measure_stack(layers: Params, part: Batch) -> Metrics:
@@ -293,20 +298,27 @@ def _measure_in_stages(
         is_first = (group.rank == 0) & (chunk == 0)
         is_last = (group.rank == num_stages - 1) & (chunk == num_chunks - 1)
 
+        def find_position() -> jax.Array:
+            position: jax.Array = chunk * num_stages + group.rank
+            return position
+
         def run_block(x: Tree, row: jax.Array) -> tuple[Tree, None]:
-            block = jax.tree.map(lambda stack: stack[chunk, row], chunks)
-            position = chunk * num_stages + group.rank
-            block_index = find_first_block(stage_blocks, len(rows), position) + row
+            place: tuple[Any, Any] = chunk, row
+            if num_slices < num_chunks:
+                place = 0, jnp.array(first_rows)[find_position()] + row
+            block = jax.tree.map(lambda stack: stack[place], chunks)
+            block_index = find_first_block(chunk_blocks, find_position()) + row
             return sections.block(ends | {BLOCKS: block}, x, part, block_index), None
 
-        def run_unless_padding(x: Tree, row: jax.Array) -> Any:
-            is_block = row < jnp.array(stage_blocks)[group.rank]
-            return jax.lax.cond(is_block, run_block, lambda x, _: (x, None), x, row)
+        def run_if_own(x: Tree, row: jax.Array) -> Any:
+            counts = jnp.array(chunk_blocks)
+            is_own = row < counts[find_position() if num_chunks > 1 else group.rank]
+            return jax.lax.cond(is_own, run_block, lambda x, _: (x, None), x, row)
 
         x = jax.lax.cond(is_first, lambda: embed(ends, None, part), lambda: x)
-        rows = jnp.arange(num_rows // (num_stages * num_chunks))
-        is_padded = sum(stage_blocks) < num_rows
-        x, _ = jax.lax.scan(run_unless_padding if is_padded else run_block, x, rows)
+        rows = jnp.arange(max(chunk_blocks))
+        is_uneven = len(set(chunk_blocks)) > 1
+        x, _ = jax.lax.scan(run_if_own if is_uneven else run_block, x, rows)
         metrics = jax.lax.cond(is_last, lambda: head(ends, x, part), lambda: no_metrics)
         # Without the barrier, XLA's GPU compiler (JAX 0.10.2) fails on a loop that ends
         # with the bitcast by which `shift` restores bf16.

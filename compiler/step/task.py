@@ -328,7 +328,7 @@ class Task(NamedTuple):
             That takes one more pass over the gradient (see `clipping.py`).
         bottleneck_width: The values of a token that pass between a pipeline's stages,
             if the model has bottlenecks.
-        stage_blocks: The number of blocks of each stage, if the blocks are stacked.
+        stage_blocks: The blocks of each chunk in the model's order, if it is stacked.
         prefers_tiles: Whether a CPU should take the gradient of a few examples at a
             time (see `accumulation.py`). The loss must then be a plain mean over the
             examples, whose tokens are the array `x`.

@@ -22,7 +22,7 @@ from diamond.compiler.parallelism.stages.ticks import EMBED, EMBED_BACKWARD, HEA
 
 
 def find_idle_shares(
-    table: ScheduleTable, costs: Mapping[str, float], stage_blocks: Sequence[int] = ()
+    table: ScheduleTable, costs: Mapping[str, float], chunk_blocks: Sequence[int] = ()
 ) -> tuple[float, ...]:
     """Returns the idle share of each stage.
 
@@ -31,17 +31,17 @@ def find_idle_shares(
         costs: The cost of each part of the model, in any unit, summed over all its runs
             in a step. The parts are `F`, `B` and `W` for the passes through blocks, and
             the ends that `ticks.py` names. A missing part costs nothing.
-        stage_blocks: The number of blocks of each stage, if they differ.
+        chunk_blocks: The number of blocks of each chunk of the model, if they differ.
 
     Example:
         >>> from diamond.compiler.parallelism.stages.schedules import gpipe
         >>> find_idle_shares(gpipe(num_stages=2, num_microbatches=3), {"B": 1.0})
         (0.25, 0.25)
     """
-    depths = stage_blocks or [1] * table.num_stages
+    depths = chunk_blocks or [1] * (table.last_position + 1)
     # A pass through blocks takes a share of its part's cost by its number of blocks.
     runs = [
-        (tick, stage, part, depths[stage] if part == work.kind else 1)
+        (tick, stage, part, depths[work.position] if part == work.kind else 1)
         for tick, stage, work in table.iterate_work()
         for part in _list_parts(table, work)
     ]
@@ -50,7 +50,7 @@ def find_idle_shares(
         totals[part] += weight
     busy = np.zeros((table.num_ticks, table.num_stages))
     for tick, stage, part, weight in runs:
-        # The total is 0 if only a stage without blocks runs that part.
+        # The total is 0 if only chunks without blocks run that part.
         busy[tick, stage] += costs.get(part, 0.0) * weight / (totals[part] or 1)
     shares = 1 - busy.sum(axis=0) / busy.max(axis=1).sum()
     return tuple(shares.round(12).tolist())

@@ -10,10 +10,18 @@ All devices hold shards of one shape. If the stages differ in their numbers of b
 each therefore gets as many rows of the stack as the deepest needs, and the rows after
 its last block are *padding*. Padding starts as zeros. No stage computes with it, so it
 has no gradient, and it is no part of the model that users get.
+
+The chunks of a stage follow each other without padding, even if they differ in depth.
+One traced pass serves all chunks, so it reads as many rows as the deepest has, and
+skips those beyond its own blocks. A stage stores its shallower chunks first, so that
+these extra rows lie within its shard.
+
+`chunk_blocks` is the number of blocks of each chunk, by its *position* in the model.
 """
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import jax
@@ -22,7 +30,7 @@ import jax.numpy as jnp
 from diamond.compiler.parallelism.bottleneck import Bottlenecks
 from diamond.dsl.vocabulary import Pipeline, Scheme, Transformer
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
-from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
+from diamond.dsl.vocabulary.queries.stages import count_chunk_blocks, count_stage_blocks
 
 BLOCKS = "blocks"
 # The activation, and a scalar auxiliary loss if the block has one.
@@ -116,40 +124,63 @@ def map_blocks(function: Callable[[Any], Any], tree: Any, path: str = BLOCKS) ->
     return {**tree, first: own}
 
 
-def order_stacked_blocks(stage_blocks: Sequence[int], num_chunks: int) -> BlockOrder:
+def list_first_rows(chunk_blocks: Sequence[int], num_chunks: int) -> list[int]:
+    """Returns the row of its stage's shard at which each chunk starts, by position.
+
+    Example:
+        >>> list_first_rows((2, 1, 1, 1), num_chunks=2)
+        [1, 0, 0, 1]
+    """
+    num_stages = len(chunk_blocks) // num_chunks
+    first_rows, num_used = [0] * len(chunk_blocks), [0] * num_stages
+    for position in sorted(range(len(chunk_blocks)), key=chunk_blocks.__getitem__):
+        first_rows[position] = num_used[position % num_stages]
+        num_used[position % num_stages] += chunk_blocks[position]
+    return first_rows
+
+
+def has_equal_strides(chunk_blocks: Sequence[int], num_chunks: int) -> bool:
+    """Returns whether the chunks of every stage divide its shard into equal parts."""
+    return num_chunks == 1 or len(set(chunk_blocks)) == 1
+
+
+def order_stacked_blocks(chunk_blocks: Sequence[int], num_chunks: int) -> BlockOrder:
     """Returns the model's block index for each row of the stack, or None for padding.
 
     Args:
-        stage_blocks: The number of blocks of each stage.
-        num_chunks: The number of chunks per stage, which are assigned round-robin. If
-            there are several, all chunks must have the same number of blocks.
+        chunk_blocks: The number of blocks of each chunk, in the order of the model.
+        num_chunks: The number of chunks per stage, which are assigned round-robin.
 
     Example:
-        >>> order_stacked_blocks((4, 4), num_chunks=2)
+        >>> order_stacked_blocks((2, 2, 2, 2), num_chunks=2)
         (0, 1, 4, 5, 2, 3, 6, 7)
         >>> order_stacked_blocks((1, 3), num_chunks=1)
         (0, None, None, 1, 2, 3)
+        >>> order_stacked_blocks((2, 1, 1, 1), num_chunks=2)
+        (3, 0, 1, 2, 4, None)
     """
-    sizes = [count // num_chunks for count in stage_blocks]
-    return tuple(
-        chunk * sum(sizes) + sum(sizes[:stage]) + row if row < size else None
-        for stage, size in enumerate(sizes)
-        for chunk in range(num_chunks)
-        for row in range(max(sizes))
-    )
+    num_stages = len(chunk_blocks) // num_chunks
+    first_rows = list_first_rows(chunk_blocks, num_chunks)
+    stage_rows = max(first_rows) + max(chunk_blocks)
+    rows = [
+        position % num_stages * stage_rows + first_rows[position] + offset
+        for position, count in enumerate(chunk_blocks)
+        for offset in range(count)
+    ]
+    blocks = {row: block for block, row in enumerate(rows)}
+    return tuple(map(blocks.get, range(num_stages * stage_rows)))
 
 
-def find_first_block(stage_blocks: Sequence[int], num_rows: int, position: Any) -> Any:
+def find_first_block(chunk_blocks: Sequence[int], position: Any) -> Any:
     """Returns the index in the model of a chunk's first block.
 
     Args:
-        stage_blocks: The number of blocks of each stage.
-        num_rows: The number of rows that a chunk has in the stack.
+        chunk_blocks: The number of blocks of each chunk, in the order of the model.
         position: The chunk's index in the model, which may be traced.
     """
-    if len(set(stage_blocks)) == 1:
-        return position * num_rows
-    return jnp.array([0, *itertools.accumulate(stage_blocks)])[position]
+    if len(set(chunk_blocks)) == 1:
+        return position * chunk_blocks[0]
+    return jnp.array([0, *itertools.accumulate(chunk_blocks)])[position]
 
 
 def order_saved_blocks(scheme: Scheme, num_rows: int) -> BlockOrder:
@@ -161,7 +192,11 @@ def order_saved_blocks(scheme: Scheme, num_rows: int) -> BlockOrder:
     """
     [(axis, pipeline)] = iter_active_strategies(scheme, Pipeline)
     depth = scheme.model.layers if isinstance(scheme.model, Transformer) else num_rows
-    stage_blocks = count_stage_blocks(scheme, depth)
-    if axis.size * max(stage_blocks) != num_rows:  # An own model replaced the scheme's.
-        stage_blocks = (num_rows // axis.size,) * axis.size
-    return order_stacked_blocks(stage_blocks, pipeline.chunks)
+    chunk_blocks = count_chunk_blocks(scheme, count_stage_blocks(scheme, depth))
+    order = order_stacked_blocks(chunk_blocks, pipeline.chunks)
+    if len(order) == num_rows:
+        return order
+    # An own model has replaced the scheme's.
+    stage_blocks = (num_rows // axis.size,) * axis.size
+    chunk_blocks = count_chunk_blocks(replace(scheme, model=None), stage_blocks)
+    return order_stacked_blocks(chunk_blocks, pipeline.chunks)

@@ -31,6 +31,8 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     BlockPlace,
     PipelineParts,
     find_first_block,
+    has_equal_strides,
+    list_first_rows,
 )
 from diamond.compiler.parallelism.stages.table import KINDS, Kind, ScheduleTable
 from diamond.compiler.parallelism.stages.ticks import (
@@ -95,7 +97,7 @@ class Stage:
 
     Attributes:
         table: The pipeline schedule.
-        stage_blocks: The number of blocks of each stage.
+        chunk_blocks: The number of blocks of each chunk, in the order of the model.
         parts: The model's embedding, block and loss functions.
         grad_scale: Factor applied to all gradients.
         end_params: Parameters outside the blocks, replicated on all stages.
@@ -105,7 +107,7 @@ class Stage:
     """
 
     table: ScheduleTable
-    stage_blocks: tuple[int, ...]
+    chunk_blocks: tuple[int, ...]
     parts: PipelineParts
     grad_scale: float
     end_params: Any
@@ -245,10 +247,10 @@ class Stage:
             return self._apply_chunk(params, variables, x, work)
 
         output, vjp_fn, new_vars = jax.vjp(apply_chunk, params, x, has_aux=True)
-        block_vars = _write_chunk(carry.variables.blocks, new_vars, work)
+        block_vars = self._write_chunk(carry.variables.blocks, new_vars, work)
         sums, end_vars, d_output = self._backprop_loss(scopes, carry, work, output)
         chunk_grads, dx = zero_packed(vjp_fn(d_output))
-        sums = _add_chunk_gradients(sums, chunk_grads, work)
+        sums = self._add_chunk_gradients(sums, chunk_grads, work)
         carry = carry._replace(
             sums=sums, variables=StageVariables(end_vars, block_vars)
         )
@@ -275,7 +277,7 @@ class Stage:
         residuals = [_read_slot(b, work.residual_slot) for b in carry.residuals]
         params = self._read_params(work)
         chunk_grads = self._split_vjp.weight_vjp(params, residuals)
-        sums = _add_chunk_gradients(carry.sums, chunk_grads, work)
+        sums = self._add_chunk_gradients(carry.sums, chunk_grads, work)
         return carry._replace(sums=sums), {}
 
     def _backprop_loss(
@@ -387,7 +389,7 @@ class Stage:
         new_vars = []
         num_rows = len(jax.tree.leaves(params.blocks)[0])
         necks, ends = self.parts.bottlenecks, {**self.end_params, **params.ends}
-        first = find_first_block(self.stage_blocks, num_rows, work.position)
+        first = find_first_block(self.chunk_blocks, work.position)
         if necks:
             starts = range(0, num_rows, necks.every)
             segments = [jnp.int32(first + start) // necks.every for start in starts]
@@ -405,18 +407,20 @@ class Stage:
             return aux_loss, own, x, origin
 
         def skip(block: Any, *unchanged: Any) -> Any:
-            # The first row's auxiliary loss shows the type. In a stage without blocks,
+            # The first row's auxiliary loss shows the type. In a chunk without blocks,
             # even that row is skipped.
             apply_first = functools.partial(apply_block, 0)
             like, *_ = aux_losses or jax.eval_shape(apply_first, block, *unchanged)
             return jax.tree.map(jnp.zeros_like, like), *unchanged
 
-        origin = None
+        # A chunk that skips even its first row must return an origin like the others.
+        origin = (
+            necks.make_first_origin(x) if necks and 0 in self.chunk_blocks else None
+        )
         for row in range(num_rows):
             block, own = jax.tree.map(itemgetter(row), (params.blocks, variables))
             run = functools.partial(apply_block, row)
-            if not all(has_block := [row < count for count in self.stage_blocks]):
-                # Stages of unequal depth have one chunk each, at their own position.
+            if not all(has_block := [row < count for count in self.chunk_blocks]):
                 is_block = jnp.array(has_block)[work.position]
                 labelled = jax.named_scope(name_stages_scope(has_block))(run)
                 run = functools.partial(jax.lax.cond, is_block, labelled, skip)
@@ -436,12 +440,49 @@ class Stage:
         """Slices the current chunk from a pytree stacked over this stage's blocks."""
 
         def take(leaf: jax.Array) -> jax.Array:
-            chunk_size = len(leaf) // self.table.num_chunks
-            return jax.lax.dynamic_slice_in_dim(
-                leaf, work.chunk_index * chunk_size, chunk_size
-            )
+            start = self._find_first_row(work)
+            return jax.lax.dynamic_slice_in_dim(leaf, start, max(self.chunk_blocks))
 
         return stacked if self.table.num_chunks == 1 else jax.tree.map(take, stacked)
+
+    def _write_chunk(self, stacked: Any, chunk: Any, work: Instruction) -> Any:
+        """Replaces the current chunk's slice of a stacked pytree."""
+
+        def write(leaf: jax.Array, x: jax.Array) -> jax.Array:
+            start = self._find_first_row(work)
+            return jax.lax.dynamic_update_slice_in_dim(leaf, x, start, 0)
+
+        return jax.tree.map(write, stacked, chunk)
+
+    def _add_chunk_gradients(
+        self, sums: StageSums, grads: Any, work: Instruction
+    ) -> StageSums:
+        """Adds a chunk's gradients to its slice of the stacked block gradients.
+
+        Those of the bottlenecks are added to the ends' gradients.
+        """
+
+        def add(total: jax.Array, grad: jax.Array) -> jax.Array:
+            start = self._find_first_row(work)
+            current = jax.lax.dynamic_slice_in_dim(total, start, len(grad))
+            return jax.lax.dynamic_update_slice_in_dim(total, current + grad, start, 0)
+
+        ends = {name: sums.end_grads[name] for name in grads.ends}
+        return sums._replace(
+            end_grads={**sums.end_grads, **jax.tree.map(jnp.add, ends, grads.ends)},
+            block_grads=jax.tree.map(add, sums.block_grads, grads.blocks),
+        )
+
+    def _find_first_row(self, work: Instruction) -> Any:
+        """Returns where the current chunk's slice starts among this stage's rows.
+
+        The slice of a shallow chunk may reach into the next chunk. The pass skips those
+        rows, so their gradients are zeros and their variables stay as they were.
+        """
+        counts, num_chunks = self.chunk_blocks, self.table.num_chunks
+        if has_equal_strides(counts, num_chunks):
+            return work.chunk_index * max(counts)
+        return jnp.array(list_first_rows(counts, num_chunks))[work.position]
 
     def _read_microbatch(self, index: Any) -> dict[str, jax.Array]:
         return {name: array[index] for name, array in self.microbatches.items()}
@@ -455,35 +496,6 @@ class Stage:
             shapes |= {"gradient": x, "residuals": self._residual_shapes}
         zeros: Outbox = jax.tree.map(lambda s: jnp.zeros(s.shape, s.dtype), shapes)
         return zeros
-
-
-def _add_chunk_gradients(sums: StageSums, grads: Any, work: Instruction) -> StageSums:
-    """Adds a chunk's gradients to its slice of the stacked block gradients.
-
-    Those of the bottlenecks are added to the ends' gradients.
-    """
-
-    def add(total: jax.Array, grad: jax.Array) -> jax.Array:
-        start = work.chunk_index * len(grad)
-        current = jax.lax.dynamic_slice_in_dim(total, start, len(grad))
-        return jax.lax.dynamic_update_slice_in_dim(total, current + grad, start, 0)
-
-    ends = {name: sums.end_grads[name] for name in grads.ends}
-    return sums._replace(
-        end_grads={**sums.end_grads, **jax.tree.map(jnp.add, ends, grads.ends)},
-        block_grads=jax.tree.map(add, sums.block_grads, grads.blocks),
-    )
-
-
-def _write_chunk(stacked: Any, chunk: Any, work: Instruction) -> Any:
-    """Replaces the current chunk's slice of a stacked pytree."""
-
-    def write(leaf: jax.Array, x: jax.Array) -> jax.Array:
-        return jax.lax.dynamic_update_slice_in_dim(
-            leaf, x, work.chunk_index * len(x), 0
-        )
-
-    return jax.tree.map(write, stacked, chunk)
 
 
 def _read_slot(buffer: jax.Array, slot: Any) -> jax.Array:

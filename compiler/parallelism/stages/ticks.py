@@ -3,13 +3,13 @@
 A loop body has a conditional branch for each kind of pass. A branch may contain
 collectives over other mesh axes, but compiled HLO does not reveal how often a branch
 runs. Each branch is therefore traced in a named scope that encodes its execution count
-per stage, which planning and `Program.certify` parse to count the bytes sent. The scope
+per chunk, which planning and `Program.certify` parse to count the bytes sent. The scope
 also names the part of the model that the branch computes, so that `idle_time.py` can be
 told what each part costs.
 """
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -69,18 +69,20 @@ class BranchScopes(NamedTuple):
 
     def on_every_chunk(self, part: str, fn: Function) -> Function:
         """Labels a function that runs in every pass of this kind."""
-        return _label(part, fn, self.positions != UNUSED)
+        return self._label(part, fn, range(self.last_position + 1))
 
     def on_first_chunk(self, part: str, fn: Function) -> Function:
         """Labels a function that runs for the model's first chunk only."""
-        return _label(part, fn, self.positions == 0)
+        return self._label(part, fn, [0])
 
     def on_last_chunk(self, part: str, fn: Function) -> Function:
         """Labels a function that runs for the model's last chunk only."""
-        return _label(part, fn, self.positions == self.last_position)
+        return self._label(part, fn, [self.last_position])
 
-
-def _label(part: str, fn: Function, is_taken: NDArray[np.bool_]) -> Function:
-    """Labels a function that runs at the `[ticks, stages]` entries in `is_taken`."""
-    turns = name_branch_scope(is_taken.sum(axis=0).tolist(), len(is_taken))
-    return jax.named_scope(f"{name_part_scope(part)}/{turns}")(fn)
+    def _label(self, part: str, fn: Function, taken: Sequence[int]) -> Function:
+        """Labels a function that runs for the chunks at the positions in `taken`."""
+        num_ticks, num_stages = self.positions.shape
+        runs = self.positions[np.isin(self.positions, taken)]
+        counts = np.bincount(runs, minlength=self.last_position + 1).tolist()
+        turns = name_branch_scope(counts, num_ticks, len(counts) // num_stages)
+        return jax.named_scope(f"{name_part_scope(part)}/{turns}")(fn)

@@ -1,9 +1,11 @@
 """Draws the schedule of a pipeline on a mesh, for `diamondc explain`."""
 
 import statistics
+from collections.abc import Sequence
 
 from diamond.compiler.parallelism.stages.schedules import make_table
 from diamond.compiler.parallelism.stages.slots import assign_slots
+from diamond.compiler.parallelism.stages.stacked_blocks import order_stacked_blocks
 from diamond.compiler.parallelism.stages.table import draw_table
 from diamond.compiler.plan import Plan, iter_strategy_axes
 from diamond.dsl import vocabulary
@@ -30,14 +32,9 @@ def _describe_pipeline(
         ticks += f", weighed by their FLOPs; a stage idles {mean:.1%} of the time"
         shares = ", ".join(f"{share:.1%}" for share in plan.idle_shares)
         idle_by_stage = [f"idle time by stage, with the head on the last: {shares}"]
-    cut = []
-    if counts := ", ".join(map(str, plan.stage_blocks)):
-        cut = [
-            f"blocks by stage: {counts}; each has memory for {max(plan.stage_blocks)}"
-        ]
     return [
         format_term(pipeline),
-        *cut,
+        *_describe_cut(plan.stage_blocks, pipeline.chunks),
         *draw_table(table),
         ticks,
         *idle_by_stage,
@@ -45,3 +42,13 @@ def _describe_pipeline(
         f"{table.num_microbatches * table.num_chunks} chunk inputs at once",
         "each device also holds the embedding, the head and all of the batch",
     ]
+
+
+def _describe_cut(chunk_blocks: Sequence[int], num_chunks: int) -> list[str]:
+    """Lists the blocks of each stage as a sum over its chunks, if any chunks differ."""
+    if not chunk_blocks:
+        return []
+    num_stages = len(chunk_blocks) // num_chunks
+    sums = ("+".join(map(str, chunk_blocks[i::num_stages])) for i in range(num_stages))
+    num_rows = len(order_stacked_blocks(chunk_blocks, num_chunks)) // num_stages
+    return [f"blocks by stage: {', '.join(sums)}; each has memory for {num_rows}"]

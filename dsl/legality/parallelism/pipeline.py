@@ -25,8 +25,10 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline, Sequence
 from diamond.dsl.vocabulary.plugins import PluginCodec
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
-from diamond.dsl.vocabulary.queries.stages import find_listed_bits
+from diamond.dsl.vocabulary.queries.stages import count_chunk_blocks, find_listed_bits
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
+
+_USE_ONE_CHUNK = "remove `schedule` and `chunks`"
 
 
 def check_block_count(scheme: Scheme) -> Iterator[Finding]:
@@ -53,7 +55,8 @@ def check_depth(
         setting: The words for what determines that number, for use in the advice.
         *labels: The places in the scheme that determine it.
     """
-    path, num_chunks = ("parallelism", axis.name), axis.size * pipeline.chunks
+    path = ("parallelism", axis.name)
+    deepest = max(pipeline.blocks, default=-(-num_blocks // axis.size))
     depth = format_count(num_blocks, "block")
     advice = f"change {setting}, or the size of `{axis.name}`"
     if pipeline.blocks and sum(pipeline.blocks) != num_blocks:
@@ -66,17 +69,6 @@ def check_depth(
             help="change `blocks`, or remove it for the most even cut",
             labels=labels,
         )
-    elif pipeline.chunks > 1 and num_blocks % num_chunks:
-        yield Finding(
-            "D101",
-            f"{depth} cannot be spread over {axis.size} stages of {pipeline.chunks} "
-            "equal chunks each",
-            path,
-            expected=suggest_multiple(num_blocks, num_chunks),
-            help=f"{advice}, or remove `schedule` and `chunks`",
-            labels=(*labels, label_size(axis, "stages")),
-            is_unbuilt=num_blocks > num_chunks,
-        )
     elif num_blocks < axis.size and not pipeline.blocks:
         yield Finding(
             "D101",
@@ -86,21 +78,28 @@ def check_depth(
             help=advice,
             labels=(*labels, label_size(axis, "stages")),
         )
+    elif pipeline.chunks > max(deepest, 1):
+        yield Finding(
+            "D101",
+            f"{depth} cannot be spread over {axis.size} stages of {pipeline.chunks} "
+            f"chunks each, since no stage has more than {deepest}",
+            (*path, "chunks"),
+            expected="at most as many chunks as the deepest stage has blocks",
+            help=_suggest_chunks(deepest),
+            labels=(*labels, label_size(axis, "stages")),
+        )
+
+
+def _suggest_chunks(count: int) -> str:
+    """Returns the advice to give each stage only `count` chunks."""
+    return f"write `chunks = {count}`" if count > 1 else _USE_ONE_CHUNK
 
 
 def check_listed_blocks(scheme: Scheme) -> Iterator[Finding]:
-    """Requires `blocks` to have one number for each stage, which is a single chunk."""
+    """Requires `blocks` to have one number for each stage."""
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         path = ("parallelism", axis.name, "blocks")
-        if pipeline.blocks and pipeline.schedule == "interleaved":
-            yield Finding(
-                "D101",
-                "`blocks` cannot be combined with `schedule = interleaved`, whose "
-                "chunks all have the same number of blocks",
-                path,
-                help="remove `blocks`, or remove `schedule` and `chunks`",
-            )
-        elif 0 in pipeline.blocks[1:-1]:
+        if 0 in pipeline.blocks[1:-1]:
             yield Finding(
                 "D101",
                 "`blocks` leaves a stage in the middle with nothing to compute",
@@ -131,7 +130,7 @@ def check_listed_bits(scheme: Scheme) -> Iterator[Finding]:
                     f"a list of `{name}` cannot be combined with `schedule = "
                     "interleaved`, under which several cuts share each link",
                     path,
-                    help="write one number, or remove `schedule` and `chunks`",
+                    help=f"write one number, or {_USE_ONE_CHUNK}",
                 )
             elif len(bits) != axis.size - 1:
                 yield Finding(
@@ -157,48 +156,43 @@ def check_narrow_cuts(scheme: Scheme) -> Iterator[Finding]:
         return
     num_segments = -(-model.layers // every)
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
-        chunk_size, rest = divmod(model.layers, axis.size * pipeline.chunks)
+        num_chunks = axis.size * pipeline.chunks
         strategy = f"`pipeline over {axis.name}`"
         if pipeline.blocks:
-            cuts = itertools.accumulate(pipeline.blocks[:-1])
+            cuts = itertools.accumulate(
+                count_chunk_blocks(scheme, pipeline.blocks)[:-1]
+            )
             # There is no bottleneck before the first block, or after the last one.
             wide = (x for x in cuts if x % every or x in (0, model.layers))
             if (cut := next(wide, None)) is not None:
+                expected = "at least one block for each stage"
+                if any(count % every for count in pipeline.blocks[:-1]):
+                    expected = f"a multiple of {every} for each stage but the last"
+                elif cut and pipeline.chunks > 1:
+                    least = (pipeline.chunks - 1) * every + 1
+                    expected = f"at least {least} blocks for the last stage"
                 yield Finding(
                     "D159",
                     f"{strategy} cuts the model after {format_count(cut, 'block')}, "
                     "where it has no `bottleneck`",
                     ("parallelism", axis.name, "blocks"),
-                    expected=f"a multiple of {every} for each stage but the last"
-                    if cut % every
-                    else "at least one block for each stage",
+                    expected=expected,
                     help="change `blocks`, or remove it for the most even cut",
                     labels=((every_path, "the blocks of a segment"),),
                 )
-        elif pipeline.chunks == 1 and num_segments < axis.size <= model.layers:
+        elif num_segments < num_chunks and axis.size <= model.layers:
+            if num_segments >= axis.size:
+                advice = _suggest_chunks(num_segments // axis.size)
+            else:
+                advice = f"use at most {num_segments} stages"
+                advice += f" and {_USE_ONE_CHUNK}" * (pipeline.chunks > 1)
+            if num_chunks <= model.layers:
+                advice = f"write `every = {model.layers // num_chunks}`, or {advice}"
             yield Finding(
                 "D159",
-                f"{strategy} cuts the model {axis.size - 1} times, but it has only "
+                f"{strategy} cuts the model {num_chunks - 1} times, but it has only "
                 f"{format_count(num_segments - 1, 'bottleneck')}",
                 every_path,
-                help=f"write `every = {chunk_size}`, or use at most {num_segments} "
-                "stages",
-                labels=(label_size(axis, "stages"),),
-            )
-        # Another rule reports a depth that does not divide into equal chunks.
-        elif pipeline.chunks > 1 and not rest and chunk_size % every:
-            advice = f"write `every = {chunk_size}`"
-            if model.layers % every == 0:
-                advice += (
-                    f", or let the size of `{axis.name}` times `chunks` divide the "
-                    f"model's {num_segments} segments"
-                )
-            yield Finding(
-                "D159",
-                f"{strategy} cuts the model after {format_count(chunk_size, 'block')}, "
-                "where it has no `bottleneck`",
-                every_path,
-                expected=f"a number that divides {chunk_size}",
                 help=advice,
                 labels=(label_size(axis, "stages"),),
             )

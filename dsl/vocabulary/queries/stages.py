@@ -1,5 +1,7 @@
 """Tells which blocks each pipeline stage holds, and the codec at each boundary."""
 
+import itertools
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -34,14 +36,50 @@ def count_stage_blocks(scheme: Scheme, num_blocks: int) -> tuple[int, ...]:
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         if pipeline.blocks:
             return pipeline.blocks
-        model = scheme.model
-        boundary = model.boundary if isinstance(model, Transformer) else None
-        every = boundary.every if boundary else 1
-        share, rest = divmod(-(-num_blocks // every), axis.size)
-        counts = [(share + (stage < rest)) * every for stage in range(axis.size - 1)]
-        # The model's last segment may be shorter than the others.
-        return (*counts, num_blocks - sum(counts))
+        return _divide(num_blocks, axis.size, _count_segment_blocks(scheme))
     return (num_blocks,)
+
+
+def count_chunk_blocks(scheme: Scheme, stage_blocks: Sequence[int]) -> tuple[int, ...]:
+    """Returns the number of blocks of each chunk, in the order of the model.
+
+    The model passes through the first chunk of every stage, then through the second of
+    every stage, and so on. Each stage divides its blocks among its chunks in the way in
+    which `count_stage_blocks` divides the model. Under the default cut, the chunks thus
+    differ as little as the stages do, and the earliest get what is left over.
+
+    Args:
+        scheme: A scheme with a pipeline of several stages.
+        stage_blocks: The number of blocks of each stage.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Axis, Parallel
+        >>> stages = (Parallel(Pipeline("interleaved", chunks=2), "stage"),)
+        >>> scheme = Scheme("a", mesh=(Axis("stage", 2),), parallelism=stages)
+        >>> count_chunk_blocks(scheme, (4, 3))
+        (2, 2, 2, 1)
+    """
+    [(_, pipeline)] = iter_active_strategies(scheme, Pipeline)
+    every = _count_segment_blocks(scheme)
+    by_stage = [_divide(count, pipeline.chunks, every) for count in stage_blocks]
+    return tuple(own[chunk] for chunk in range(pipeline.chunks) for own in by_stage)
+
+
+def _count_segment_blocks(scheme: Scheme) -> int:
+    model = scheme.model
+    boundary = model.boundary if isinstance(model, Transformer) else None
+    return boundary.every if boundary else 1
+
+
+def _divide(num_blocks: int, num_parts: int, every: int) -> tuple[int, ...]:
+    """Divides blocks evenly in segments of `every`. Earlier parts get the rest."""
+    share, rest = divmod(-(-num_blocks // every), num_parts)
+    # The last segment may be shorter than the others.
+    ends = [
+        min((part * share + min(part, rest)) * every, num_blocks)
+        for part in range(num_parts + 1)
+    ]
+    return tuple(end - start for start, end in itertools.pairwise(ends))
 
 
 def find_listed_bits(codec: object) -> dict[str, tuple[Any, ...]]:

@@ -136,7 +136,7 @@ def add_codec(scheme: Scheme, pipeline: Pipeline, task: Task) -> Task:
 def _compute_loss(
     scheme: Scheme,
     pipeline: Pipeline,
-    stage_blocks: tuple[int, ...],
+    chunk_blocks: tuple[int, ...],
     parts: Any,
     params: Tree,
     variables: Any,
@@ -145,19 +145,13 @@ def _compute_loss(
     """Returns `((loss, aux), new variables)` for one microbatch."""
     params, variables = (_move(x, parts.path, _BLOCKS) for x in (params, variables))
     num_rows = len(jax.tree.leaves(params[_BLOCKS])[0])
-    # Chunks are dealt to the stages in turn. The stack has equally many rows for each
-    # stage, of which the last ones stay unused in a stage with fewer blocks.
-    chunk_rows = num_rows // (len(stage_blocks) * pipeline.chunks)
-    places = [
-        ((stage * pipeline.chunks + chunk) * chunk_rows, offset)
-        for chunk in range(pipeline.chunks)
-        for stage, count in enumerate(stage_blocks)
-        for offset in range(count // pipeline.chunks)
-    ]
-    cuts = itertools.count()
+    places = _place_blocks(chunk_blocks, pipeline.chunks, num_rows)
 
-    def cross(x: jax.Array) -> jax.Array:
-        return _cross_cut(scheme, pipeline, next(cuts), x)
+    def cross(x: jax.Array, source: int, target: int) -> jax.Array:
+        """Sends `x` from chunk to chunk, also through those without a block."""
+        for cut in range(source, target):
+            x = _cross_cut(scheme, pipeline, cut, x)
+        return x
 
     ends, end_vars, block_vars = _drop_blocks(params), None, None
     if variables is not None:
@@ -166,24 +160,22 @@ def _compute_loss(
     x, end_vars = parts.embed(ends, end_vars, batch)
     necks = parts.bottlenecks
     origin = necks and necks.make_first_origin(x)
-    aux_losses, new_vars = [], {}
-    for depth, (first_row, offset) in enumerate(places):
-        is_cut = first_row > 0 and offset == 0
+    aux_losses, new_vars, previous = [], {}, 0
+    for depth, (position, row) in enumerate(places):
         if necks and depth > 0 and depth % necks.every == 0:
             # Only the narrow tensor crosses, and a bottleneck within a chunk is exact.
             index = np.int32(depth // necks.every - 1)
             z = necks.encode(ends, index, x, origin, batch)
-            x, origin = necks.decode(ends, index, cross(z) if is_cut else z, batch)
-        elif is_cut:
-            x = cross(x)
-        row = first_row + offset
+            x, origin = necks.decode(ends, index, cross(z, previous, position), batch)
+        else:
+            x = cross(x, previous, position)
+        previous = position
         block, own = jax.tree.map(itemgetter(row), (params[_BLOCKS], block_vars))
         (x, aux_loss), new_vars[row] = parts.block(
             block, own, x, batch, SimpleNamespace(index=depth, variables=end_vars)
         )
         aux_losses.append(0 if aux_loss is None else aux_loss)
-    if not stage_blocks[-1]:  # The head has a stage to itself.
-        x = cross(x)
+    x = cross(x, previous, len(chunk_blocks) - 1)  # The head may be alone in its chunk.
     metrics, new_variables = parts.head_loss(ends, end_vars, x, batch)
     if block_vars:
         rows = [
@@ -194,6 +186,23 @@ def _compute_loss(
         new_variables = {**new_variables, _BLOCKS: stacked}
     new_variables = _move(new_variables, _BLOCKS, parts.path)
     return (metrics.pop("loss") + sum(aux_losses), metrics), new_variables
+
+
+def _place_blocks(
+    chunk_blocks: tuple[int, ...], num_chunks: int, num_rows: int
+) -> list[tuple[int, int]]:
+    """Returns the position of each block's chunk, and the block's row in the stack.
+
+    Chunks are dealt to the stages in turn. The stack has equally many rows for each
+    stage, which fills them with its chunks from the shallowest to the deepest.
+    """
+    num_stages, places = len(chunk_blocks) // num_chunks, []
+    for stage in range(num_stages):
+        rows = itertools.count(stage * num_rows // num_stages)
+        own = range(stage, len(chunk_blocks), num_stages)
+        for count, position in sorted((chunk_blocks[x], x) for x in own):
+            places += [(position, next(rows)) for _ in range(count)]
+    return sorted(places)
 
 
 def _cross_cut(scheme: Scheme, pipeline: Pipeline, cut: int, x: jax.Array) -> jax.Array:

@@ -45,7 +45,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     iter_active_strategies,
     iter_strategies,
 )
-from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
+from diamond.dsl.vocabulary.queries.stages import count_chunk_blocks, count_stage_blocks
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.core.data import Dataset
@@ -160,7 +160,7 @@ def make_built_in_task(
     )
     if train.adapt and train.adapt.base:
         spec = spec._replace(base=(train, find_model_axes(make_mesh_axes(scheme))))
-    stage_blocks, num_chunks = None, 1
+    chunk_blocks, num_chunks = None, 1
     for _, pipeline in iter_active_strategies(scheme, Pipeline):
         if not isinstance(model, Transformer):
             raise ValueError("`pipeline` needs the blocks of a `transformer`")
@@ -171,13 +171,15 @@ def make_built_in_task(
                 *check_narrow_cuts(scheme),
             ]
         )
-        stage_blocks = count_stage_blocks(scheme, model.layers)
+        chunk_blocks = count_chunk_blocks(
+            scheme, count_stage_blocks(scheme, model.layers)
+        )
         num_chunks = pipeline.chunks
     # User-defined functions may close over mutable state, so they bypass the cache.
     if loss is None:
         is_fixed = optimizer is None and not any(row.function for row in OPTIMIZERS)
         build = _build_cached if is_fixed else _build_model_task
-        return build(spec, train, stage_blocks, num_chunks, cuts_blocks, optimizer)
+        return build(spec, train, chunk_blocks, num_chunks, cuts_blocks, optimizer)
     splits: list[Any] = [*iter_active_strategies(scheme, Pipeline, Sequence)]
     splits += iter_strategies(scheme, Expert)
     for split in splits:
@@ -186,7 +188,7 @@ def make_built_in_task(
     if not splits and spec.experts is not None and spec.experts.balance > 0:
         check_loss_of_outputs(_build_shard(spec, UNSHARDED), loss, shapes, None)
     task = _build_model_task(
-        spec, train, stage_blocks, num_chunks, cuts_blocks, optimizer, loss, shapes
+        spec, train, chunk_blocks, num_chunks, cuts_blocks, optimizer, loss, shapes
     )
     # Under `tensor` alone XLA shards the model, so that the loss may read all of it.
     return (
@@ -215,20 +217,20 @@ def _build_shard(spec: _ModelSpec, axes: ModelAxes) -> FunctionalModule:
 def _build_model_task(
     spec: _ModelSpec,
     train: Train,
-    stage_blocks: tuple[int, ...] | None,
+    chunk_blocks: tuple[int, ...] | None,
     num_chunks: int,
     cuts_blocks: bool,
     optimizer: optax.GradientTransformation | None,
     loss: LossFn | None = None,
     shapes: BatchShapes | None = None,
 ) -> Task:
-    """Builds the task. `stage_blocks` is None unless the model is pipelined."""
+    """Builds the task. `chunk_blocks` is None unless the model is pipelined."""
     config, experts = spec.model, spec.experts
     objective = make_objective(train, loss, num_outputs=spec.num_outputs)
     # Without either of these, a token's result is its own, as in a dense model.
     is_routed = bool(experts and (experts.balance or may_drop_tokens(experts)))
     model = _build_shard(spec, UNSHARDED)._replace(has_experts=is_routed)
-    if stage_blocks is None:
+    if chunk_blocks is None:
         model = model._replace(shard=functools.partial(_build_shard, spec))
         if not isinstance(config, Transformer):
             model = model._replace(num_blocks=0)
@@ -259,14 +261,14 @@ def _build_model_task(
         )
         return parts._replace(bottlenecks=bottlenecks)
 
-    block_order = order_stacked_blocks(stage_blocks, num_chunks)
+    block_order = order_stacked_blocks(chunk_blocks, num_chunks)
     stacked = with_stacked_blocks(model, block_order)._replace(
         shard=lambda axes: with_stacked_blocks(_build_shard(spec, axes), block_order)
     )
     task = build_task(train, stacked, objective, optimizer, config.layers)
     width = config.boundary.width if config.boundary else None
     return task._replace(
-        pipeline_parts=pipeline_parts, bottleneck_width=width, stage_blocks=stage_blocks
+        pipeline_parts=pipeline_parts, bottleneck_width=width, stage_blocks=chunk_blocks
     )
 
 

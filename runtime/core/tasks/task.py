@@ -32,7 +32,7 @@ from diamond.dsl.legality.parallelism.pipeline_module import (
 )
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
-from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
+from diamond.dsl.vocabulary.queries.stages import count_chunk_blocks, count_stage_blocks
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.sites.dataset import SiteDataset
@@ -166,9 +166,9 @@ def _make_pipeline_task(
         except NoSectionsError as error:
             raise LegalityError((report_uncut(axis, error.reason),)) from None
         raise_findings(check_own_depth(scheme, axis, strategy, full.num_blocks, name))
-        stacked, stage_blocks = _stack_blocks(scheme, strategy, full, name)
+        stacked, chunk_blocks = _stack_blocks(scheme, strategy, full, name)
         task = build_task(train, stacked, objective, optimizer, full.num_blocks, inputs)
-        return task._replace(pipeline_parts=lambda *_: parts, stage_blocks=stage_blocks)
+        return task._replace(pipeline_parts=lambda *_: parts, stage_blocks=chunk_blocks)
     described = inspect_module(model, describe_parts)
     raise_findings(check_module_parts(scheme, described))
     module = split_module(model, described)
@@ -178,14 +178,14 @@ def _make_pipeline_task(
             f"batch statistics within the parts of a user-defined model: {problem} in "
             f"`{module.name}`; use `zero over {axis.name}`"
         )
-    stacked, stage_blocks = _stack_blocks(
+    stacked, chunk_blocks = _stack_blocks(
         scheme, strategy, module.full, f"`{module.name}`"
     )
     stages = make_stages(module, objective.casts)
     stacked = expose_blocks(stacked, stages)
     task = build_task(train, stacked, objective, optimizer, module.num_blocks, inputs)
     pipeline_parts = partial(make_stage_parts, stages, objective, train.remat)
-    task = task._replace(pipeline_parts=pipeline_parts, stage_blocks=stage_blocks)
+    task = task._replace(pipeline_parts=pipeline_parts, stage_blocks=chunk_blocks)
     check_stages(module, task, objective.loss(UNSHARDED), shapes, axis)
     return task
 
@@ -193,14 +193,15 @@ def _make_pipeline_task(
 def _stack_blocks(
     scheme: Scheme, strategy: Pipeline, model: FunctionalModule, name: str
 ) -> tuple[FunctionalModule, tuple[int, ...]]:
-    """Returns a model with stacked blocks, and the number of blocks of each stage."""
+    """Returns a model with stacked blocks, and the number of blocks of each chunk."""
     # The blocks' parameters are stacked in stage order, so that sharding the leading
     # dim gives each stage its blocks.
-    stage_blocks = count_stage_blocks(replace(scheme, model=None), model.num_blocks)
-    order = order_stacked_blocks(stage_blocks, strategy.chunks)
+    own = replace(scheme, model=None)
+    chunk_blocks = count_chunk_blocks(own, count_stage_blocks(own, model.num_blocks))
+    order = order_stacked_blocks(chunk_blocks, strategy.chunks)
     if order != order_saved_blocks(scheme, len(order)):
         raise ValueError(
             f"{name} replaces the scheme's `transformer`, by whose unequal stages a "
             "checkpoint would be read: remove `model` from the scheme"
         )
-    return with_stacked_blocks(model, order), stage_blocks
+    return with_stacked_blocks(model, order), chunk_blocks

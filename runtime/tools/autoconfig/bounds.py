@@ -127,7 +127,7 @@ def count_parameter_bytes(known: Candidate) -> tuple[float, float]:
     plans = [stage.plan for stage in known.stages] or [known.plan]
     tensors = {t.path: t for plan in plans for t in plan.tensors}.values()
     # In lockstep, each stage is padded to the blocks of the longest.
-    counts = known.plan.stage_blocks or (1,)
-    share = sum(counts) / max(counts) / len(counts)
+    counts, stack = known.plan.stage_blocks, (t for t in tensors if t.is_stacked)
+    share = sum(counts) / next(stack).shape[0] if counts else 1
     trained = sum(t.nbytes for t in tensors if t.is_updated)
     return share * (sum(t.nbytes for t in tensors) - trained), share * trained

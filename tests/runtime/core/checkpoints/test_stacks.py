@@ -92,6 +92,10 @@ LAYOUTS = {
     "plain": ((0, 1, 2, 3), (2,)),
     "interleaved": ((0, 2, 1, 3), (2, INTERLEAVED)),
     "unequal": ((0, None, None, 1, 2, 3), (2, "blocks = [1, 3]")),
+    "unequal_chunks": (
+        (3, 0, 1, 2, None, None),
+        (2, f"{INTERLEAVED}, blocks = [3, 1]"),
+    ),
     "separate": (None, (2, INTERLEAVED)),
 }
 
@@ -128,7 +132,7 @@ def assert_same(state, expected):
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_each_layout_opens_as_every_other(tmp_path, layout):
     save(tmp_path, layout)
-    for other in ("none", "plain", "interleaved", "unequal"):
+    for other in ("none", "plain", "interleaved", "unequal", "unequal_chunks"):
         reader, expected = open_as(tmp_path, other)
         assert reader.matches(1, expected)
         assert_same(reader.restore(1, abstract_state(expected)), expected)

@@ -269,7 +269,7 @@ def test_the_papers_are_cited():
         (
             SCHEME % ("", STAGES.replace("(", "(schedule = interleaved, chunks = 2, ")),
             "D159",
-            "times `chunks`",
+            "remove `schedule` and `chunks`",
         ),
         (SCHEME % ("offload = parameters", ""), "D185", "offload = optimizer"),
     ],
