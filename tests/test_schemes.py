@@ -129,6 +129,7 @@ def test_the_compared_draws_have_each_feature_and_pairs_of_them():
         ("population", "offload"),
         ("population", "compression"),
         ("sources", "separator", "pipeline"),
+        ("interleaved", "layers = 3"),
     ):
         assert any(all(x in " ".join(t.split()) for x in words) for t in texts), words
 

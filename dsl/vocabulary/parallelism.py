@@ -88,7 +88,11 @@ class Pipeline(Term):
     microbatches: int = arg(
         "microbatches per step", default=4, minimum=1, allows_auto=True
     )
-    chunks: int = arg("chunks of blocks per stage", default=1, minimum=1)
+    chunks: int = arg(
+        "chunks per stage, which share its blocks as evenly as they can",
+        default=1,
+        minimum=1,
+    )
     compression: NoCompression | Cast | Int8 | Rotated | PluginCodec = arg(
         "codec for the activations and their gradients between stages",
         default=NoCompression(),

@@ -235,6 +235,7 @@ RARE_DRAWS = (
     ("base", 18),
     ("offload = parameters", 7),
     ("pipeline", 4),
+    ("pipeline", 24),
 )
 # These are drawn with `is_hosted`, and also train with a host for each stage.
 HOSTED_FEATURES = ("gated = true", "base")

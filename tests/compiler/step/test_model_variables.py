@@ -319,6 +319,9 @@ def test_models_of_the_language_have_such_layers(
         pytest.param(
             Pipeline("interleaved", microbatches=2, chunks=2), marks=pytest.mark.slow
         ),
+        pytest.param(
+            Pipeline("interleaved", 2, chunks=2, blocks=(3, 1)), marks=pytest.mark.slow
+        ),
     ],
 )
 def test_stages_of_a_pipeline_are_the_whole_model(term: Pipeline) -> None:

@@ -212,6 +212,12 @@ CASES = {
     "offload": (ALTERNATING, ZERO, "offload = parameters", ""),
     "pipeline": (ALTERNATING, pipeline(), "remat = block", ""),
     "interleaved": (EQUAL, pipeline("schedule = interleaved, chunks = 2"), "", LORA),
+    "unequal chunks": (
+        EQUAL,
+        pipeline("blocks = [3, 1], schedule = interleaved, chunks = 2"),
+        "",
+        GROUPS,
+    ),
     "unequal": (EQUAL, pipeline("blocks = [1, 3], schedule = zero_bubble"), "", GROUPS),
 }
 
