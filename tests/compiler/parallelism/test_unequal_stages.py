@@ -160,6 +160,24 @@ def test_a_stage_does_not_compute_its_padding():
     assert three.idle_shares[1] > four.idle_shares[1] > five.idle_shares[1]
 
 
+@slow
+def test_a_chunk_neither_sends_nor_computes_for_the_rows_that_it_skips():
+    # The certificate cannot show this, since it reads the same scopes as the plan.
+    def count(layers):
+        chips = ("chip", 2, Tensor())
+        scheme = piped(CHUNKS, 2, chips, model=deepen(layers), precision="fp32")
+        plan = add_work(make_plan(scheme), piped_task(scheme), SHAPES)
+        first, last = (len(x.messages) for x in plan.traffic if x.axis == "chip")
+        return np.array([first, last, plan.work.product_flops])
+
+    # The fifth block goes to the first stage, and the sixth to the last.
+    four, five, six = map(count, (4, 5, 6))
+    # For each microbatch, a block has two sums in F, in B's recomputation and in B.
+    sums, flops = CHUNKS.microbatches * 2 * 3, (six[2] - four[2]) / 2
+    assert (five - four).tolist() == [sums, 0, flops]
+    assert (six - five).tolist() == [0, sums, flops]
+
+
 def compare(staged, whole, batch_at):
     """Trains two programs, and compares their losses, evaluations and parameters."""
     results = []
