@@ -10,6 +10,11 @@ summed over the axis. There are two methods for attention:
     all_to_all   Device k holds chunk k of N. All-to-alls reshard q, k and v from tokens
                  to heads, and another reshards the output back to tokens.
 
+Both take any number of heads. `all_to_all` pads the query heads to a multiple of N,
+and sends each device the key heads that its queries need. If N does not divide the key
+heads, some of them therefore go to several devices. Only `all_to_all` works with a
+`window` or inside a `pipeline`.
+
 For the backward pass, `ring` saves q, k, v, the output and one log-sum-exp per token
 and head, and materializes attention weights for only a few chunk pairs at a time.
 `all_to_all` saves the weights of its 1/N of the heads. `remat = block` saves the
@@ -18,9 +23,9 @@ communicated results, whereas `remat = full` repeats the forward communication.
 Cost: let P = `examples * tokens/N * width * itemsize` be the bytes of q per device. Per
 block, `ring` sends 2 (N-1) P forward and 4 (N-1) P backward (k, v, and their gradients
 in at least fp32), and `all_to_all` sends 4 (N-1)/N P in each pass. Grouped-query
-attention scales key and value traffic by `kv_heads / heads`. The gradient all-reduce
-adds 2 V (N-1)/N per step, for V bytes of parameters updated per device. A
-`separator` adds one all-gather of a byte per token.
+attention scales key and value traffic by `kv_heads / heads`, where padding and copies
+count as heads. The gradient all-reduce adds 2 V (N-1)/N per step, for V bytes of
+parameters updated per device. A `separator` adds one all-gather of a byte per token.
 
 Special cases: the result equals single-device training.
 
@@ -46,6 +51,7 @@ from diamond.compiler.parallelism.layers.fused_attention import (
     record_choice,
 )
 from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.head_shares import HeadShares
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
 
 _RING_ADVICE = "a ring has no fused kernel: set `method = all_to_all` to get one"
@@ -118,10 +124,15 @@ class SequenceGroup(DeviceGroup):
             case = make_case(q, k, document_ids, None)
             with record_choice(AttentionChoice("ring", _RING_ADVICE, case)):
                 return ring_attention(q, k, v, self, document_ids)
+        heads = HeadShares(self, q.shape[2], k.shape[2])
+        q = heads.pad_queries(q)
+        k, v = heads.repeat_for_devices(k), heads.repeat_for_devices(v)
         # [examples, tokens / N, heads, d] -> [examples, tokens, heads / N, d] and back.
         q, k, v = (self.all_to_all(x, split_dim=2, concat_dim=1) for x in (q, k, v))
+        k, v = heads.repeat_for_queries(k), heads.repeat_for_queries(v)
         out = attend_locally(q, k, v, document_ids)
-        return self.all_to_all(out, split_dim=1, concat_dim=2)
+        out = self.all_to_all(out, split_dim=1, concat_dim=2)
+        return out[:, :, : heads.num_heads]
 
 
 def make_zigzag_order(num_tokens: int, num_devices: int) -> NDArray[np.int64]:

@@ -12,6 +12,11 @@ maximum logit, the sum of exponentials and the target's logit, so the full logit
 never materialized. Parameters without a shardable dim (norms, or a vocabulary that the
 axis size does not divide) are replicated, as are their gradients.
 
+The axis size must divide the query heads, but not the key heads. If it does not divide
+those, every device holds all weights of the keys and values, and computes only the key
+heads that its queries need. Each backward pass then all-reduces the gradients of these
+weights. A user-defined model likewise keeps such a dim `kv_heads` whole.
+
 Between the layers of the built-in transformer's blocks, each of the N devices holds
 only 1/N of the tokens, with padding if they do not divide evenly. Each all-reduce is
 split for that, into a reduce-scatter after a pair of layers and an all-gather before

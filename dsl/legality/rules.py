@@ -191,7 +191,6 @@ COMBINATION_RULES: tuple[Rule, ...] = (
     features.check_joined_tables,
     sequence.check_token_data,
     sequence.check_token_count,
-    sequence.check_head_count,
     pipeline.check_listed_blocks,
     pipeline.check_listed_bits,
     pipeline.check_block_count,

@@ -117,7 +117,7 @@ def _drawn(draw: random.Random) -> Scheme:
     term = draw_cut_bits(term, num_stages=2)
     # An ignored token gives the microbatches unequal numbers of counted tokens.
     loss = draw.choice(({}, {"loss": CrossEntropy(ignore=3)}))
-    accumulate, model = draw.choice((1, 2, 3)), MODEL
+    model, accumulate = products.draw_kv_heads(draw, MODEL), draw.choice((1, 2, 3))
     if term.chunks > 1:
-        model = dataclasses.replace(MODEL, layers=draw.choice((3, 4, 5, 6)))
+        model = dataclasses.replace(model, layers=draw.choice((3, 4, 5, 6)))
     return piped(term, 2, *outer, model=model, accumulate=accumulate, **loss)

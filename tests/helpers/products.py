@@ -10,7 +10,7 @@ import math
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from diamond.dsl.legality.rules import check_legality, iter_findings
@@ -53,6 +53,7 @@ from diamond.dsl.vocabulary import (
     TileTopK,
     TopK,
     Train,
+    Transformer,
     list_phases,
 )
 from tests.helpers.covers import combine, cover
@@ -334,6 +335,13 @@ def draw_legal(draw: Callable[[random.Random], Scheme], seed: int) -> Scheme:
         scheme = draw(rng)
         if not any(found.severity == "error" for found in iter_findings(scheme)):
             return scheme
+
+
+def draw_kv_heads(rng: random.Random, model: Transformer) -> Transformer:
+    """Returns the model with any number of key heads, without advancing `rng`."""
+    counts = [count for count in range(1, model.heads) if model.heads % count == 0]
+    kv_heads = random.Random(repr(rng.getstate())).choice([None, *counts])
+    return replace(model, kv_heads=kv_heads)
 
 
 def star(precision: str = "fp32") -> tuple[Scheme, ...]:

@@ -403,7 +403,7 @@ def _draw_transformer(rng: random.Random, wanted: set[str]) -> Transformer:
     if "experts" in wanted:
         experts, top_k = rng.choice((3, 4)), rng.choice((1, 2))
         model = dataclasses.replace(model, experts=experts, top_k=top_k)
-    return model
+    return products.draw_kv_heads(rng, model)
 
 
 def _draw_adapter(rng: random.Random, wanted: set[str]) -> Lora | None:

@@ -115,7 +115,11 @@ def alone_and_in_pairs(precision: str) -> Iterator[Scheme]:
 
 def draw_sharded(seed: int) -> Scheme:
     """Draws a scheme on 8 devices that the checker accepts: shards and exchanges."""
-    return products.draw_legal(lambda x: cut_scheme(*_axes(x), precision="fp64"), seed)
+    return products.draw_legal(_drawn, seed)
+
+
+def _drawn(draw: random.Random) -> Scheme:
+    return cut_scheme(*_axes(draw), model=products.draw_kv_heads(draw, MODEL))
 
 
 def _axes(draw: random.Random) -> list[tuple[str, int, Any]]:

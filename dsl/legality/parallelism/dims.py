@@ -39,6 +39,9 @@ from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 
 DimNames = tuple[str, ...]
+# A `tensor` axis need not divide these. Key heads then stay whole, and a vocabulary is
+# padded.
+_DIMS_OF_ANY_SIZE = ("kv_heads", "vocab")
 
 
 class NamedParameter(NamedTuple):
@@ -155,8 +158,8 @@ def check_parameters(
     """Checks the `shard` rules and annotations against a model's actual parameters.
 
     Every rule must apply to some parameter, names must match the number of dims,
-    sharded dims must be divisible by the axis size, and at least one dim must be
-    sharded.
+    dims named `heads` or `mlp` must be divisible by the axis size, and at least one dim
+    must be sharded.
 
     Example:
         >>> from diamond.dsl.vocabulary import Parallel, Shard
@@ -220,16 +223,25 @@ def _check_any_sharded(
     """Requires an axis to shard at least one dim."""
     has_experts = isinstance(strategy, Expert)
     wanted = ("expert",) if has_experts else SHARDED_DIMS
-    names = {name for param in params for name in resolve_dim_names(scheme, param)}
-    if names.intersection(wanted):
+    dims = [
+        (name, size)
+        for param in params
+        for name, size in zip(
+            resolve_dim_names(scheme, param), param.shape, strict=False
+        )
+        if name in wanted
+    ]
+    if any(name != "kv_heads" or size % axis.size == 0 for name, size in dims):
         return
+    reason = f"no dim of the model's parameters is named {join_words(wanted)}"
+    if dims:
+        reason = f"{axis.size} devices do not divide `kv_heads`, which thus stays whole"
     labels: tuple[PathLabel, ...] = (label_size(axis),)
     if scheme.shards:
         labels += ((("shards", "0"), "this rule names no sharded dim"),)
     yield Finding(
         "D107",
-        f"`{term_name(strategy)} over {axis.name}` shards nothing: no dim of the "
-        f"model's parameters is named {join_words(wanted)}",
+        f"`{term_name(strategy)} over {axis.name}` shards nothing: {reason}",
         ("parallelism", axis.name),
         help=f"add rules to `parallelism`{_suggest_rule(params, axis, strategy)}, or "
         "name the dims of a Flax module with `nnx.with_partitioning`",
@@ -298,7 +310,9 @@ def _check_parameter(
                     ("parallelism", axis.name),
                     help=f"write `expert(experts = {size})`, or rename this dim",
                 )
-        elif name in SHARDED_DIMS and size % axis.size:
+        elif (
+            name in SHARDED_DIMS and name not in _DIMS_OF_ANY_SIZE and size % axis.size
+        ):
             yield Finding(
                 "D109",
                 f"`tensor over {axis.name}` shards `{name}` of `{param.path}`, "

@@ -254,6 +254,9 @@ def check_microbatch_size(scheme: Scheme) -> Iterator[Finding]:
 
 def check_ring_attention(scheme: Scheme) -> Iterator[Finding]:
     """Rejects ring attention, which cannot run inside a stage."""
+    # The stages of any other model take neither method.
+    is_built_in = isinstance(scheme.model, Transformer)
+    alternative = "`method = all_to_all`" if is_built_in else "`zero` or replicas"
     for axis, _ in iter_active_strategies(scheme, Pipeline):
         for sequence_axis, sequence in iter_active_strategies(scheme, Sequence):
             # Stages run different branches at each tick, but XLA's collective-permute
@@ -265,7 +268,7 @@ def check_ring_attention(scheme: Scheme) -> Iterator[Finding]:
                     "`sequence(method = ring)`",
                     "the ring's collective-permute waits for all stages, which run "
                     "different code",
-                    "`method = all_to_all`",
+                    alternative,
                 )
 
 

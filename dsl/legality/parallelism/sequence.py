@@ -5,19 +5,12 @@ then either passes keys and values around a ring (`method = ring`) or reshards f
 tokens to heads and back (`method = all_to_all`).
 """
 
-import math
 from collections.abc import Iterator
-from itertools import product
 
-from diamond.dsl.legality.finding import (
-    Finding,
-    format_near_multiples,
-    label_size,
-    suggest_multiple,
-)
+from diamond.dsl.legality.finding import Finding, label_size, suggest_multiple
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.dsl.vocabulary.parallelism import Sequence, Tensor
+from diamond.dsl.vocabulary.parallelism import Sequence
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -72,38 +65,6 @@ def check_token_count(scheme: Scheme) -> Iterator[Finding]:
                     (("model", "context"), f"{model.context} tokens"),
                     label_size(axis),
                 ),
-            )
-
-
-def check_head_count(scheme: Scheme) -> Iterator[Finding]:
-    """Requires query and key/value heads to split evenly under `all_to_all`."""
-    model = scheme.model
-    if not isinstance(model, Transformer):
-        return
-    kinds = [("heads", model.heads, "heads")]
-    if model.kv_heads is not None and model.kv_heads != model.heads:
-        kinds.append(("kv_heads", model.kv_heads, "key/value heads"))
-    # A tensor axis shards the heads first, and the all-to-all splits the rest.
-    tensor_axes = [axis for axis, _ in iter_active_strategies(scheme, Tensor)]
-    tensor_size = math.prod(axis.size for axis in tensor_axes)
-    per_device = f" per device of `{tensor_axes[0].name}`" if tensor_axes else ""
-    splits = iter_active_strategies(scheme, Sequence)
-    for (argument, num_heads, noun), (axis, sequence) in product(kinds, splits):
-        if num_heads % tensor_size:  # Reported by `check_tensor_divisibility`.
-            continue
-        divisor = axis.size * tensor_size
-        if sequence.method == "all_to_all" and num_heads % divisor:
-            yield Finding(
-                "D096",
-                f"`sequence(method = all_to_all)` over `{axis.name}` gives each of "
-                f"{axis.size} devices the same number of {noun}, but there are "
-                f"{num_heads // tensor_size}{per_device}",
-                ("parallelism", axis.name),
-                expected=f"a multiple of {divisor} {noun}, such as "
-                f"{format_near_multiples(num_heads, divisor)}",
-                help=f"change `{argument}` of the model, or use `method = ring`, "
-                "which does not split heads",
-                labels=((("model", argument), f"{num_heads} {noun}"), label_size(axis)),
             )
 
 

@@ -201,7 +201,6 @@ def check_supported_models(scheme: Scheme) -> Iterator[Finding]:
 # The units that `tensor` splits, by the model argument that sets their number.
 SHARDED_UNITS = {
     "heads": "attention heads",
-    "kv_heads": "key/value heads",
     "expansion": "hidden units of a feed-forward layer",
     "width": "hidden units of a layer",
 }
@@ -213,17 +212,14 @@ def _count_sharded_units(model: Model | None) -> dict[str, int]:
         return {"width": model.width}
     if not isinstance(model, Transformer):
         return {}
-    counts = {
+    return {
         "heads": model.heads,
         "expansion": max(1, round(model.width * model.expansion)),
     }
-    if model.kv_heads not in (None, model.heads):
-        counts["kv_heads"] = model.kv_heads
-    return counts
 
 
 def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
-    """Requires head counts and hidden widths to be divisible by the `tensor` axis."""
+    """Requires query heads and hidden widths to be divisible by the `tensor` axis."""
     for axis, _ in iter_strategies(scheme, Tensor):
         for name, count in _count_sharded_units(scheme.model).items():
             if count % axis.size:

@@ -36,7 +36,12 @@ from diamond.runtime.core.models.dim_names import read_dim_names
 from diamond.runtime.core.models.expert_layers import ExpertDense
 from diamond.runtime.core.models.functional import ModuleFactory, select_submodule
 from diamond.runtime.core.models.initial_noise import draw_keys, sample_normal_by_keys
-from diamond.runtime.core.models.layers import Dense, PackedParam, transpose_gradient
+from diamond.runtime.core.models.layers import (
+    Dense,
+    PackedParam,
+    select_columns,
+    transpose_gradient,
+)
 from diamond.runtime.core.models.token_rows import add_token_rows
 
 M = TypeVar("M", bound=nnx.Module)
@@ -54,6 +59,7 @@ class Adapter(nnx.Module):
         start, stop = find_input_dims(layer)
         self.column_group = getattr(layer, "column_group", None)
         self.row_group = getattr(layer, "row_group", None)
+        self.head_shares = layer.head_shares if isinstance(layer, Dense) else None
         self.scale = config.alpha / config.rank
         self.has_base = config.base is not None
         std = 1 / math.sqrt(math.prod(shape[start:stop]))
@@ -64,7 +70,7 @@ class Adapter(nnx.Module):
     def __call__(self, x: jax.Array) -> jax.Array:
         """Maps `[rows, inputs]` to a low-rank correction, `[rows, outputs]`."""
         a, b = self.read_factors()
-        a = a.reshape(-1, len(b))
+        a, b = a.reshape(-1, len(b)), select_columns(b, self.head_shares)
         # This changes the gradient's last bits, and runs without `base` keep theirs.
         if self.has_base and is_traced_for_cpu():
             a = transpose_gradient(a)

@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 
 from diamond.compiler.backend.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.layers.fused_attention import attend_on_device
+from diamond.compiler.parallelism.layers.head_shares import HeadShares
 from diamond.compiler.parallelism.layers.online_softmax import split_heads
 from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.layers.token_blocks import is_long
@@ -43,8 +44,7 @@ class Attention(nnx.Module):
         axes: Device groups that shard the heads and the tokens.
 
     Raises:
-        ValueError: If the query heads cannot be divided evenly among the key heads on
-            every device.
+        ValueError: If the query heads cannot be divided evenly among the key heads.
     """
 
     def __init__(self, config: Transformer, axes: ModelAxes = UNSHARDED) -> None:
@@ -60,12 +60,21 @@ class Attention(nnx.Module):
         make_dense = partial(Dense, (width,), std=std, use_bias=has_bias, axes=axes)
         num_kv_heads = config.kv_heads or num_heads
         self.is_grouped = num_kv_heads != num_heads
+        if num_heads % num_kv_heads:
+            raise ValueError(
+                f"cannot divide {num_heads} query heads evenly among {num_kv_heads} "
+                "key/value heads"
+            )
+        is_sharded = axes.local_size("heads", num_heads) != num_heads
+        group = axes.tensor if is_sharded else None
         if self.is_grouped:
-            _check_head_groups(num_heads, num_kv_heads, axes)
             dims: Dims = ("embed", "heads", "head_dim")
             self.q = make_dense((num_heads, head_dim), dims)
             dims = ("embed", "kv", "kv_heads", "head_dim")
-            self.kv = make_dense((2, num_kv_heads, head_dim), dims)
+            heads = None
+            if group is not None and num_kv_heads % group.size:
+                heads = HeadShares(group, num_heads, num_kv_heads)
+            self.kv = make_dense((2, num_kv_heads, head_dim), dims, head_shares=heads)
         else:
             dims = ("embed", "qkv", "heads", "head_dim")
             self.qkv = make_dense((3, num_heads, head_dim), dims)
@@ -79,8 +88,6 @@ class Attention(nnx.Module):
             axes=axes,
         )
         # All heads share the QK norm scales, so sharded heads give partial gradients.
-        is_sharded = axes.local_size("heads", num_heads) != num_heads
-        group = axes.tensor if is_sharded else None
         make_norm = partial(RmsNorm, head_dim, eps=config.norm_eps, group=group)
         self.q_norm = make_norm() if config.qk_norm else None
         self.k_norm = make_norm() if config.qk_norm else None
@@ -109,23 +116,13 @@ class Attention(nnx.Module):
         if self.freqs is not None:
             q = apply_rope(q, self.sequence_group, self.freqs)
             k = apply_rope(k, self.sequence_group, self.freqs)
+        if self.is_grouped and (heads := self.kv.head_shares) is not None:
+            k, v = heads.repeat_for_queries(k), heads.repeat_for_queries(v)
         attend = partial(causal_attention, window=self.window)
         if self.sequence_group is not None:
             attended = self.sequence_group.attend(q, k, v, attend, document_ids)
             return self.out(attended, shares)
         return self.out(attend(q, k, v, document_ids), shares)
-
-
-def _check_head_groups(num_heads: int, num_kv_heads: int, axes: ModelAxes) -> None:
-    num_local_heads = axes.local_size("heads", num_heads)
-    num_local_kv_heads = axes.local_size("kv_heads", num_kv_heads)
-    # Each device must hold the keys and values of all its queries.
-    is_aligned = num_local_heads * num_kv_heads == num_local_kv_heads * num_heads
-    if num_heads % num_kv_heads or not is_aligned:
-        raise ValueError(
-            f"cannot divide {num_heads} query heads evenly among {num_kv_heads} "
-            "key/value heads on every device"
-        )
 
 
 def unstack(x: jax.Array, dim: int) -> list[jax.Array]:

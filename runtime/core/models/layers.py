@@ -11,6 +11,7 @@ compiles several times faster than one sampling operation per weight.
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import jax
@@ -19,6 +20,7 @@ from flax import nnx
 
 from diamond.compiler.backend.compat import is_traced_for_cpu
 from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.head_shares import HeadShares
 from diamond.compiler.parallelism.layers.packing import (
     Kernel,
     Packed,
@@ -126,6 +128,8 @@ class Dense(nnx.Module):
         use_bias: Whether to add a bias, initialized to zero.
         fp32_output: Whether to return at least fp32 for bf16 operands, as for logits.
         axes: Device groups that shard the model.
+        head_shares: For outputs that end in key heads which `axes` cannot shard. The
+            layer then holds all columns, but computes only this device's key heads.
     """
 
     def __init__(
@@ -138,8 +142,10 @@ class Dense(nnx.Module):
         use_bias: bool = True,
         fp32_output: bool = False,
         axes: ModelAxes = UNSHARDED,
+        head_shares: HeadShares | None = None,
     ) -> None:
         self.fp32_output = fp32_output
+        self.head_shares = head_shares
         named_sizes = zip(dims, (*in_shape, *out_shape), strict=True)
         local_shape = tuple(axes.local_size(name, size) for name, size in named_sizes)
         num_in_dims = len(in_shape)
@@ -150,7 +156,10 @@ class Dense(nnx.Module):
         self.bias = (
             make_constant_param(self.out_shape, 0.0, out_dims) if use_bias else None
         )
-        has_all_columns = self.out_shape == tuple(out_shape)
+        has_all_columns = self.out_shape == tuple(out_shape) and head_shares is None
+        if head_shares is not None:
+            *others, _, head_dim = self.out_shape
+            self.out_shape = (*others, head_shares.kv_heads.shape[1], head_dim)
         self.column_group = None if has_all_columns else axes.tensor
         has_all_rows = self.in_shape == tuple(in_shape)
         self.row_group = None if has_all_rows else axes.row_group(dims[:num_in_dims])
@@ -199,7 +208,12 @@ class Dense(nnx.Module):
                 return fp32_einsum("ij,jk->ik", x, kernel)
             return x @ kernel
 
-        y = apply_kernel(multiply, x, read_kernel(self.kernel))
+        kernel = read_kernel(self.kernel)
+        if not isinstance(kernel, Packed):
+            kernel = select_columns(kernel, self.head_shares)
+        elif self.head_shares is not None:  # It is frozen, and so has no gradient.
+            kernel = replace(kernel, data=self.head_shares.select_keys(kernel.data))
+        y = apply_kernel(multiply, x, kernel)
         if self.adapter is not None:
             y = y + self.adapter(x)
         if self.row_group is not None:
@@ -208,7 +222,7 @@ class Dense(nnx.Module):
         # The bias follows the all-reduce, so that it is added only once.
         if self.bias is not None:
             bias = _read_vector(self.bias, self.row_group if is_share else None)
-            y = add_in_fp32(y, bias.reshape(-1))
+            y = add_in_fp32(y, select_columns(bias, self.head_shares).reshape(-1))
         return y if is_share else y.reshape(*batch_shape, *self.out_shape)
 
     def copy_input(self, x: jax.Array, shares: TokenShares | None) -> jax.Array:
@@ -216,6 +230,16 @@ class Dense(nnx.Module):
         if self.column_group is None:
             return x
         return (shares or self.column_group).copy_to_group(x)
+
+
+def select_columns(weights: jax.Array, head_shares: HeadShares | None) -> jax.Array:
+    """Returns the part of a layer's weights for this device's key heads, if it has any.
+
+    Each device gets a gradient only from its own queries, so the devices sum those.
+    """
+    if head_shares is None:
+        return weights
+    return head_shares.select_keys(head_shares.group.copy_parameter(weights))
 
 
 def _read_vector(param: nnx.Param[jax.Array], group: DeviceGroup | None) -> jax.Array:

@@ -14,7 +14,7 @@ from diamond.compiler.parallelism.layers.blockwise_attention import (
 )
 from diamond.compiler.parallelism.layers.online_softmax import QueryResiduals
 from diamond.dsl.legality.rules import check_legality
-from diamond.dsl.vocabulary import Pipeline, Scheme, Sequence, Tensor, Zero
+from diamond.dsl.vocabulary import Pipeline, Sequence, Tensor, Zero
 from diamond.runtime.core.models.attention import causal_attention
 from diamond.runtime.core.reference import ReferenceEngine
 from tests.helpers.comparison import follow_copies
@@ -156,25 +156,8 @@ def test_tensor_cuts_both_kinds_of_heads() -> None:
     assert cuts["blocks/0/attention/kv/kernel"] == ((), (), ("chip",), ())
 
 
-@pytest.mark.parametrize(
-    ("axes", "kv_heads", "code"),
-    [
-        ((), 3, "D121"),
-        ((("chip", 4, Tensor()),), 2, "D092"),
-        ((("lane", 4, Sequence("all_to_all")),), 2, "D096"),
-        ((("lane", 4, Sequence("ring")),), 2, None),
-        ((("lane", 2, Sequence("all_to_all")), ("chip", 2, Tensor())), 4, None),
-        ((("lane", 2, Sequence("all_to_all")), ("chip", 2, Tensor())), 2, "D096"),
-    ],
-)
-def test_heads_that_do_not_divide_are_refused(axes: Any, kv_heads: int, code) -> None:
-    model = dataclasses.replace(MODEL, kv_heads=kv_heads)
-    found = [one.code for one in check_legality(cut_scheme(*axes, model=model))]
-    assert found == ([] if code is None else [code])
-
-
-def test_a_model_cut_so_is_refused_without_the_checker_too() -> None:
-    model = dataclasses.replace(MODEL, kv_heads=1)
-    scheme: Scheme = cut_scheme(("chip", 2, Tensor()), model=model)
-    with pytest.raises(ValueError, match="4 query heads evenly among 1 key"):
-        cut_program(scheme)
+def test_key_heads_that_do_not_divide_the_queries_are_refused() -> None:
+    scheme = cut_scheme(model=dataclasses.replace(MODEL, kv_heads=3))
+    assert [finding.code for finding in check_legality(scheme)] == ["D121"]
+    with pytest.raises(ValueError, match="4 query heads evenly among 3 key"):
+        task_of(scheme)

@@ -63,10 +63,22 @@ def list_axes(layout: str) -> list[tuple[str, int, Any]]:
     return [(f"{name}_axis", *STRATEGIES[name]) for name in layout.split("+") if name]
 
 
-def build(inputs: str, layout: str, layers: int = 2, context: int = 16, **train: Any):
+def build(
+    inputs: str,
+    layout: str,
+    layers: int = 2,
+    context: int = 16,
+    kv_heads: int | None = None,
+    **train: Any,
+):
     dropout = 0.25 if "dropout" in inputs else 0.0
     model = Transformer(
-        layers=layers, width=8, heads=4, context=context, dropout=dropout
+        layers=layers,
+        width=8,
+        heads=4,
+        kv_heads=kv_heads,
+        context=context,
+        dropout=dropout,
     )
     if "weights" in inputs:
         train["loss"] = CrossEntropy(ignore=1, weights=(1.0, 1.0, 3.0, 0.5, 2.0, 1.0))
@@ -126,6 +138,10 @@ def test_each_input_passes_each_strategy(inputs: str, layout: str) -> None:
 )
 def test_strategies_combine(layout: str, settings: dict[str, Any]) -> None:
     assert_close(train(ALL, layout, **settings), train_alone(ALL, layout))
+
+
+def test_each_input_passes_more_devices_than_key_heads() -> None:
+    assert_close(train(ALL, "all_to_all+tensor", kv_heads=1), train(ALL, kv_heads=1))
 
 
 @pytest.mark.parametrize("layout", ["crowded+ring", "pipeline+crowded"])

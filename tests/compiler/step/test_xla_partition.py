@@ -216,6 +216,24 @@ def test_fewer_heads_than_devices_cross_within_parts_of_the_axis() -> None:
     assert {row.axis for row in chosen} >= {"chip", "part of chip"}
 
 
+@pytest.mark.slow
+def test_key_heads_that_the_axis_does_not_divide_stay_whole() -> None:
+    class OneKeyHead(nnx.Module):
+        def __init__(self, rngs: nnx.Rngs) -> None:
+            self.q = nnx.LinearGeneral(8, (2, 4), use_bias=False, rngs=rngs)
+            self.k = nnx.LinearGeneral(8, (1, 4), use_bias=False, rngs=rngs)
+
+        def __call__(self, x: jax.Array) -> jax.Array:
+            return (self.q(x) * self.k(x)).reshape(-1, 8)
+
+    rules = Shard("q/*", ("_", "heads", "_")), Shard("k/*", ("_", "kv_heads", "_"))
+    own = OWN["mlp by rules"]._replace(model=OneKeyHead, rules=rules)
+    program = compiled(own, 2, ("site", 2, SYNCHRONOUS))
+    hold(program, own)
+    cuts = {tensor.path: tensor.cuts for tensor in program.plan.tensors}
+    assert cuts == {"k/kernel": (), "q/kernel": ((), ("chip",), ())}
+
+
 def test_what_crosses_in_a_branch_or_an_open_loop_is_listed_without_its_times() -> None:
     class Settled(Mlp):
         def __call__(self, x: jax.Array) -> jax.Array:

@@ -74,6 +74,14 @@ def test_the_first_rule_goes_before_others_and_before_the_module() -> None:
     assert codes == ["D107", "D109"]
 
 
+def test_key_heads_and_a_vocabulary_may_have_any_size() -> None:
+    keys = NamedParameter("key/kernel", (8, 3, 2), ("embed", "kv_heads", "none"))
+    head = NamedParameter("head/kernel", (8, 7), ("embed", "vocab"))
+    assert found_in(laid(), keys, head) == []
+    [finding] = found_in(laid(), keys)
+    assert "shards nothing: 4 devices do not divide `kv_heads`" in finding.message
+
+
 def test_a_model_without_names_is_cut_nowhere() -> None:
     [finding] = found_in(laid(), NamedParameter("up/kernel", (8, 8)))
     assert (finding.code, finding.path) == ("D107", ("parallelism", "chip"))
