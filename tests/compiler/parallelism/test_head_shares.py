@@ -57,7 +57,7 @@ CASES = {
     "3 on sequence 2": _scheme(6, 3, _sequence(2), model={"window": 5}),
     "2 on sequence 3": _scheme(6, 2, _sequence(3), remat="full", clip=0.1),
     "1 on sequence 6": _scheme(6, 1, _sequence(6), optimizer=MUON),
-    "padded queries": _scheme(4, 2, _sequence(3), model=EXTRAS),
+    "padded queries": _scheme(10, 2, _sequence(3), model=EXTRAS),
     "fewer queries than devices": _scheme(2, None, _sequence(6)),
     "product": _scheme(
         6, 3, _sequence(3), _tensor(2), model={"window": 5}, optimizer=MUON, clip=0.1
@@ -132,13 +132,13 @@ def test_tensor_keeps_the_weights_of_such_keys_whole():
 
 def test_a_device_computes_only_the_key_head_of_its_queries():
     def count_flops(kv_heads):
-        scheme = _scheme(6, kv_heads, _tensor(3), precision="fp32")
+        scheme = _scheme(12, kv_heads, _tensor(6), precision="fp32")
         task = task_of(scheme)
         plan = add_work(plan_scheme(scheme, task, SHAPES), task, SHAPES)
         return plan.work.product_flops
 
-    # With one or three key heads, a device needs one. With two, some device needs both.
-    assert count_flops(1) == count_flops(3) < count_flops(2)
+    # Of two or six key heads, a device needs one. Of four, some devices need two.
+    assert count_flops(2) == count_flops(6) < count_flops(4)
 
 
 @pytest.mark.parametrize(
