@@ -56,8 +56,6 @@ from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.notes import pass_warnings
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
-from diamond.runtime.core.checkpoints import CheckpointReader
-from diamond.runtime.core.checkpoints.stacks import find_stacking
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.python.user_data import infer_batch_shapes
@@ -67,6 +65,7 @@ from diamond.runtime.core.tasks.sums_contract import Sums
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from diamond.runtime.core.training.metrics import MetricsCallback
 from diamond.runtime.core.training.result import TrainingResult
+from diamond.runtime.core.training.saving.program_reader import ProgramReader
 from diamond.runtime.devices import keep_precision, remember_precision, resume_precision
 from diamond.runtime.failures import RunInterruptedError
 
@@ -480,10 +479,7 @@ def restore(program: Program, out: str | Path, step: int | None = None) -> State
     # All processes must choose the same step.
     peers = _join_peers() if jax.process_count() > 1 else ALONE
     folder = RunDirectory(out).checkpoints
-    stacking = find_stacking(program.scheme, path=program.task.block_use.path)
-    reader = CheckpointReader(
-        folder, peers=peers, stacking=stacking, padding=program.executables.padding
-    )
+    reader = ProgramReader(folder, program, peers)
     state: State | None
     with suspend_user_mesh():
         if step is None:

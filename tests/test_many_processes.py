@@ -222,6 +222,20 @@ def test_a_run_goes_on_in_another_number_of_processes(tmp_path, name):
 
 
 @pytest.mark.slow
+def test_a_run_of_four_processes_goes_on_in_three(tmp_path):
+    # Three devices divide no dim of the first layer, whose shards are thus padded.
+    scheme = scheme_in(tmp_path, ACROSS.replace("batch = 16", "batch = 24"))
+    session = trained(scheme, tmp_path / "one")
+    launched(scheme, tmp_path / "moved", "--hosts=4", "--set=train.steps=4")
+    for steps in 8, STEPS:
+        fewer = "--hosts=3", "--set=mesh.host=3", f"--set=train.steps={steps}"
+        _, errors = launched(scheme, tmp_path / "moved", *fewer)
+        assert f"resuming from the checkpoint of step {steps - 4}" in errors
+    one, moved = (state_of(session, tmp_path / each) for each in ("one", "moved"))
+    assert distance(moved, one) <= 1e-5
+
+
+@pytest.mark.slow
 def test_an_ensemble_and_its_student(tmp_path):
     scheme = scheme_in(tmp_path, ENSEMBLE)
     session = trained(scheme, tmp_path / "one")

@@ -479,6 +479,8 @@ RECORDERS = {
     "queued": record_stopped,
     "chats": record_chats,
     "nf4": record_stopped,
+    "odd_zero": record_stopped,
+    "odd_vocabulary": record_stopped,
     "token_store": record_token_store,
     "imported": record_imported,
     # These come last, since they leave JAX in 64 bits.

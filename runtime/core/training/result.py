@@ -15,11 +15,10 @@ from flax import nnx
 from diamond.compiler.backend.compat import suspend_user_mesh
 from diamond.compiler.program.program import Program
 from diamond.dsl.deprecated import warn_deprecated
-from diamond.runtime.core.checkpoints import CheckpointReader
-from diamond.runtime.core.checkpoints.stacks import find_stacking
 from diamond.runtime.core.models.array_trees import unwrap_arrays, wrap_arrays
 from diamond.runtime.core.models.layers import read_stored
 from diamond.runtime.core.models.mixture import lift_capacity
+from diamond.runtime.core.training.saving.program_reader import ProgramReader
 from diamond.runtime.core.training.saving.saved_weights import read_weights
 from diamond.runtime.devices import keep_precision, resume_precision, set_precision
 
@@ -117,12 +116,7 @@ class TrainingResult:
             )
         member = self.member if member is None else member
         resume_precision(program.scheme.train.precision)
-        stacking = find_stacking(program.scheme, path=program.task.block_use.path)
-        reader = CheckpointReader(
-            self.checkpoint.parent,
-            stacking=stacking,
-            padding=program.executables.padding,
-        )
+        reader = ProgramReader(self.checkpoint.parent, program)
         step = self.steps if self.best_step is None else self.best_step
         if reader.matches(step, program.abstract_state):
             with keep_precision():

@@ -81,6 +81,17 @@ CASES = {
             "expert": "expert(experts = 4)",
         }.items()
     },
+    "padded": {
+        "mesh": "stage = 2; chip = 3",
+        "inner": "zero over chip",
+        "model": "tied = true",
+        "train": "clip = 0.5; average = ema(decay = 0.9)",
+        "batch": 12,
+    },
+    "two_axes": {
+        "mesh": "stage = 2; chip = 2; lane = 2",
+        "inner": "zero over chip, lane; sequence(method = all_to_all) over lane",
+    },
     "synchronous": {
         "mesh": SITES,
         "more": "replicas over site { }",

@@ -51,6 +51,18 @@ CASES = {
         "model": "tied = true; boundary = bottleneck(width = 4)",
         "train": "clip = 0.5",
     },
+    "padded": {
+        "mesh": "stage = 2; chip = 3",
+        "inner": "zero over chip",
+        "model": "tied = true",
+        "train": "average = ema(decay = 0.9); evaluate = 4",
+        "batch": 12,
+    },
+    "padded base": {
+        "mesh": "stage = 2; chip = 2",
+        "inner": "tensor over chip",
+        "train": "adapt = lora(rank = 2)",
+    },
 }
 REPLICAS = {
     "synchronous": {
@@ -73,7 +85,8 @@ def open_study(folder, monkeypatch, num_sites=None, **settings):
     make_byte_tokenizer().save(str(folder / "tokenizer.json"))
     (folder / "words.txt").write_text(TEXT.replace(". ", "<end>"))
     tokens = 'tokenizer = "tokenizer.json"; separator = "<end>"; split_files = true'
-    text = text.replace("batch = 8;", f"batch = 8; {tokens};")
+    batch = f"batch = {settings.get('batch', 8)};"
+    text = text.replace(batch, f"{batch} {tokens};")
     study = Consortium(folder, text, monkeypatch, num_sites)
     for name in ("words.txt", "tokenizer.json"):
         shutil.copy(folder / name, folder / "all")
