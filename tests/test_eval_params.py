@@ -34,6 +34,7 @@ def update_with_average(gradients, state, params):
 
 
 AVERAGING = optax.GradientTransformation(Averaging, update_with_average)
+LOOKAHEAD = optax.lookahead(optax.sgd(0.5, momentum=0.5), 2, 0.4)
 
 
 def load(text, train=""):
@@ -65,6 +66,7 @@ def test_the_model_is_the_one_that_the_optimizer_names(optimizer, read):
     ("text", "train", "optimizer"),
     [
         pytest.param(MLP + LOCAL, "", FREE, id="local"),
+        pytest.param(MLP + ZERO, "", LOOKAHEAD, id="slow", marks=pytest.mark.slow),
         pytest.param(MLP + LOCAL, "", AVERAGING, id="own", marks=pytest.mark.slow),
         pytest.param(
             MLP + ZERO,
@@ -91,3 +93,36 @@ def test_a_scheme_that_cannot_read_that_model_warns():
     server = "mesh { a = 2 }\nreplicas over a { centralization = parameter_server }"
     with pytest.warns(UserWarning, match="schedule-free.*`parameter_server`"):
         diamond.compile(load(MLP + server), optimizer=FREE)
+
+
+def test_lookahead_trains_the_fast_weights_and_evaluates_the_slow_ones():
+    def loss(weights, batch):
+        return ((weights["w"] - batch["x"]) ** 2).mean()
+
+    weights, batch = {"w": np.zeros(3, "f4")}, {"x": np.ones((2, 3), "f4")}
+    program = diamond.compile(load(""), weights, loss, LOOKAHEAD, batch=batch)
+    state, pair = (
+        program.init(jax.random.key(0)),
+        optax.LookaheadParams(weights, weights),
+    )
+    own_state = LOOKAHEAD.init(pair)
+    for _ in range(5):
+        state, _ = program.step(state, batch)
+        gradient = jax.grad(loss)(pair.fast, batch)
+        updates, own_state = LOOKAHEAD.update(gradient, own_state, pair)
+        pair = optax.apply_updates(pair, updates)
+    assert not np.allclose(pair.fast["w"], pair.slow["w"], atol=0.01)
+    np.testing.assert_allclose(state.params["w"], pair.fast["w"], rtol=1e-5)
+    np.testing.assert_allclose(program.model(state)["w"], pair.slow["w"], rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("train", "optimizer", "advice"),
+    [
+        ("", optax.chain(optax.clip(1), LOOKAHEAD), "outermost"),
+        ('groups = [group(paths = ["head/*"], rate = 2)]', LOOKAHEAD, "of its own"),
+    ],
+)
+def test_lookahead_within_another_transformation_is_refused(train, optimizer, advice):
+    with pytest.raises(ValueError, match=advice):
+        diamond.compile(load(MLP, train), optimizer=optimizer)

@@ -55,6 +55,7 @@ from diamond.runtime.core.models.functional import (
     select_submodule,
 )
 from diamond.runtime.core.models.mixture import lift_capacity
+from diamond.runtime.core.models.modes import evaluating
 from diamond.runtime.core.tasks.built_in import count_categories
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from diamond.runtime.core.training.evaluation.evaluations import find_best_step
@@ -311,9 +312,11 @@ def build_model(
             scheme, model, inputs, has_user_loss=run.has_user_loss, is_old=is_old
         )
     if run.narrow or not merges:
-        return _functionalize_narrow(model, run), unflatten_mapping(tensors, sep=".")
-    merged = convert_weights(tensors, scheme.train)
-    return functionalize(model), unflatten_mapping(merged, sep=".")
+        module = _functionalize_narrow(model, run)
+    else:
+        module, tensors = functionalize(model), convert_weights(tensors, scheme.train)
+    module = module._replace(merge=evaluating()(module.merge))
+    return module, unflatten_mapping(tensors, sep=".")
 
 
 def _functionalize_narrow(model: UserModel, run: TrainedRun) -> FunctionalModule:

@@ -66,6 +66,7 @@ LEFT_OUT = {
     "momo_adam": _NEEDS_LOSS,
     "sophia": _NEEDS_LOSS,
     "reduce_on_plateau": _NEEDS_LOSS,
+    "lookahead": _WRAPS,
     "mechanize": _WRAPS,
     "sam": _WRAPS,
     "schedule_free": _WRAPS,

@@ -31,13 +31,15 @@ def wrap_arrays(model: Any) -> Any:
     """Makes parameters of a tree's floats, unless it has modules or variables of NNX.
 
     Raises:
-        ValueError: If the model is a single array, or a module of Linen.
+        ValueError: If the model is a single array or a module of Linen, or if it
+            would have to update a state of Equinox.
     """
     _refuse_linen(model)
     if _is_float_array(model):
         raise ValueError('the model is one array: put it in a dict, as `{"w": array}`')
     if any(map(_is_nnx, jax.tree.leaves(model, is_leaf=_is_nnx))):
         return model
+    _refuse_equinox_state(model)
     return jax.tree.map(
         lambda x: TreeParam(jnp.asarray(x)) if _is_float_array(x) else x, model
     )
@@ -59,6 +61,19 @@ def _is_nnx(node: Any) -> bool:
 def _is_float_array(leaf: Any) -> bool:
     is_array = isinstance(leaf, jax.Array | np.ndarray)
     return is_array and jnp.issubdtype(leaf.dtype, jnp.inexact)
+
+
+def _refuse_equinox_state(model: Any) -> None:
+    def updates_state(node: Any) -> bool:
+        kinds = (type(x).__name__ for x in getattr(node, "__dict__", {}).values())
+        return getattr(node, "inference", True) is False and "StateIndex" in kinds
+
+    for layer in filter(updates_state, jax.tree.leaves(model, is_leaf=updates_state)):
+        raise ValueError(
+            f"`{type(layer).__name__}` updates an `eqx.nn.State`, which Diamond does "
+            "not keep: use a layer without state, such as `eqx.nn.GroupNorm`, fix the "
+            "state with `inference=True`, or write the model in Flax"
+        )
 
 
 def _refuse_linen(model: Any) -> None:

@@ -31,12 +31,14 @@ from diamond.runtime.core.models.array_trees import (
 from diamond.runtime.core.models.blocks import locate_blocks
 from diamond.runtime.core.models.dim_names import read_dim_names
 from diamond.runtime.core.models.layers import PackedParam, read_stored
+from diamond.runtime.core.models.modes import Mode, get_mode
 from diamond.runtime.core.models.sharded_layers import (
     PoolsVariables,
     adapt_tables,
     find_tables,
     widen_layers,
 )
+from diamond.runtime.core.models.switched_modules import switch_model
 from diamond.runtime.core.models.variables import (
     Path,
     VariableFunctions,
@@ -54,8 +56,9 @@ class FunctionalModule(NamedTuple):
 
     Attributes:
         init: Maps a PRNG key to initial parameters.
-        merge: Rebuilds the module from `params`, in evaluation mode. Variables are read
-            from the same dict if present, and keep their initial values otherwise.
+        merge: Rebuilds the module from `params`, in the current mode (`modes.py`).
+            If it has variables, NNX's layers are always in evaluation mode. Variables
+            are read from the same dict if present, or else keep their initial values.
         export: Converts `params` to the form `nnx.update` accepts, in which list
             indices are ints instead of strings.
         dims: Tree like `params` with a tuple of logical dim names per leaf. The tuple
@@ -87,7 +90,7 @@ class FunctionalModule(NamedTuple):
     packings: Mapping[str, Packing] = {}
 
     def apply(self, params: Params, *inputs: Any) -> Any:
-        """Calls the module in evaluation mode."""
+        """Calls the module that `merge` rebuilds."""
         return self.merge(params)(*inputs)
 
 
@@ -326,12 +329,12 @@ def _make_functional(
         widen_layers(module)
         if template.table_paths:
             adapt_tables(module)
-        return unwrap_arrays(module) if is_tree else module
+        return switch_model(unwrap_arrays(module) if is_tree else module)
 
     def merge(params: Params) -> Any:
-        """Rebuilds the module in evaluation mode."""
         module = merge_with_variables(params, {})
-        if variables:
+        is_evaluated = get_mode() != Mode.TRAINING
+        if variables or (is_evaluated and isinstance(module, nnx.Module)):
             module.eval()
         return module
 

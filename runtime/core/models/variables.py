@@ -4,7 +4,8 @@ For each microbatch, the module is rebuilt from its parameters and from the vari
 that the previous microbatch produced. Two adjustments make an ordinary module train the
 same way on any number of devices:
 
-* `nnx.BatchNorm` layers pool their statistics across devices (`sharded_layers.py`).
+* `BatchNorm` layers pool their statistics across devices (`sharded_layers.py`, and
+  `switched_modules.py` for Linen).
 * RNG streams, as used by `nnx.Dropout`, derive each example's random numbers from its
   index in the global batch (see `example_keys.py`).
 """
@@ -21,6 +22,7 @@ from diamond.compiler.step.task import Params
 from diamond.runtime.core.models.example_keys import KEY_WORDS, make_example_keys
 from diamond.runtime.core.models.layers import read_stored
 from diamond.runtime.core.models.sharded_layers import adapt_layers
+from diamond.runtime.core.models.switched_modules import pool_linen_statistics
 
 Path = tuple[Any, ...]  # Attribute names and list indices from the root module.
 
@@ -79,6 +81,7 @@ def make_variable_functions(
                 values[count_path] = jnp.zeros_like(values[count_path])
         module = merge(params, values)
         adapt_layers(module, axes)
+        pool_linen_statistics(module, axes)
         return module
 
     def read(module: Any, old_variables: Params) -> Params:

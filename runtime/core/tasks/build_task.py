@@ -5,10 +5,11 @@ A `Task` is the bundle of pure functions that the compiler distributes over devi
 `report` (post-processing of their means). Built-in and user-defined models both pass
 through `build_task`.
 
-A task's `loss` and `measure` functions run the model in evaluation mode. Models with
-non-parameter variables (batch statistics, RNG state) need a second, stateful loss for
-training. It rebuilds the NNX module in the mode that its author configured, applies the
-same loss, and returns the updated variables along with the value.
+A task's `measure` and `module` evaluate the model, and so does its `loss` within
+`evaluating` (`models/modes.py`). Models with non-parameter variables (batch statistics,
+RNG state) need a second, stateful loss for training. It rebuilds the NNX module in the
+mode that its author configured, applies the same loss, and returns the updated
+variables along with the value.
 """
 
 import functools
@@ -41,6 +42,7 @@ from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.core.models import FunctionalModule
 from diamond.runtime.core.models.factored_logits import FactoredLogits, TargetLogits
 from diamond.runtime.core.models.mixture import apply_with_metrics, prepare_evaluation
+from diamond.runtime.core.models.modes import evaluating
 from diamond.runtime.core.tasks.block_use import route_blocks
 from diamond.runtime.core.tasks.losses import apply_example_weights, make_example_losses
 from diamond.runtime.core.tasks.metrics import (
@@ -103,7 +105,7 @@ def build_task(
     tx, traits = make_optimizer(train, model, optimizer, num_stacked)
     check_dtypes(model, train.precision)
     # Users get the module as they wrote it.
-    merge = functools.partial(_merge_measured, model)
+    merge = evaluating()(functools.partial(_merge_measured, model))
     model = route_blocks(model, objective, train, shapes, cuts_blocks=cuts_blocks)
     make_loss = functools.partial(_make_training_loss, model, objective)
     task = Task(
@@ -168,6 +170,7 @@ def _add_scheme_loss(
     # `report_means` derives the perplexity, whereas other metrics need all outputs.
     may_factor = are_logits and all(isinstance(m, Perplexity) for m in train.metrics)
 
+    @evaluating()
     def apply(
         params: Params, batch: Batch, may_factor: bool = False
     ) -> tuple[Any, dict[str, jax.Array]]:
@@ -249,6 +252,7 @@ def _add_user_loss(
 
     training_loss = loss_in_bf16(loss, casts) if train.precision == "bf16" else loss
 
+    @evaluating()
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
         # `add_evaluation` replaces this once it is known what the loss returns.
         bound_loss = functools.partial(training_loss, params)

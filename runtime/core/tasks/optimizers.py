@@ -8,6 +8,7 @@ import optax
 from flax import nnx
 
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.runtime.core.tasks.lookahead import check_lookahead
 from diamond.runtime.core.tasks.tracing import find_unbound_axis
 
 
@@ -41,6 +42,7 @@ def check_user_optimizer(
             "of the parameter tree are strings, even list indices: give optax a "
             "function that builds the mask or labels, not a ready-made tree"
         ) from error
+    check_lookahead(state)
     if needed := _find_extra_arguments(optimizer, state, params):
         raise ValueError(
             f"the optimizer's `update` needs {join_words(needed, 'and')}, but it gets "

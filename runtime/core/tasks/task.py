@@ -40,6 +40,7 @@ from diamond.runtime.core.models import FunctionalModule, ModuleFactory, functio
 from diamond.runtime.core.models.adapters import adapt_model
 from diamond.runtime.core.models.frozen_base import narrow_base
 from diamond.runtime.core.models.functional import select_submodule
+from diamond.runtime.core.models.modes import evaluating
 from diamond.runtime.core.models.stacked import with_stacked_blocks
 from diamond.runtime.core.tasks.build_task import build_task
 from diamond.runtime.core.tasks.built_in import make_built_in_task
@@ -186,7 +187,8 @@ def _make_pipeline_task(
     task = build_task(train, stacked, objective, optimizer, module.num_blocks, inputs)
     pipeline_parts = partial(make_stage_parts, stages, objective, train.remat)
     task = task._replace(pipeline_parts=pipeline_parts, stage_blocks=chunk_blocks)
-    check_stages(module, task, objective.loss(UNSHARDED), shapes, axis)
+    with evaluating():
+        check_stages(module, task, objective.loss(UNSHARDED), shapes, axis)
     return task
 
 

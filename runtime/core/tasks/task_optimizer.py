@@ -55,6 +55,7 @@ from diamond.dsl.vocabulary.training import Call, Group, Train
 from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.core.models import FunctionalModule
 from diamond.runtime.core.tasks.groups import Optimizer, ParamGroups
+from diamond.runtime.core.tasks.lookahead import adapt_lookahead, is_lookahead
 from diamond.runtime.core.tasks.optimizers import (
     check_transformation,
     check_user_optimizer,
@@ -92,6 +93,17 @@ def make_optimizer(
     # the stacked arrays by itself. The same is done when `adapt` trains LoRA adapters.
     is_by_blocks = num_stacked and (is_opaque or train.adapt) and not joins_shards
 
+    def adapt(optimizer: Optimizer) -> Optimizer:
+        if not is_lookahead(optimizer):
+            return optimizer
+        # The fast weights would miss the slow ones when the two are synchronized.
+        if any(group.rate != 1 for group in train.groups):
+            raise ValueError(
+                "a group's `rate` cannot scale the updates of `optax.lookahead`: "
+                "remove it, and give the group an optimizer of its own"
+            )
+        return adapt_lookahead(optimizer)
+
     def join(
         layout: ParamLayout | None, numbers: Numbers | None, dims: Any
     ) -> Optimizer:
@@ -99,9 +111,13 @@ def make_optimizer(
             built = build_optimizer_for(call, train.steps, dims, layout, numbers)
             if built is None:
                 raise ValueError(f"`{call.name}` must return an optax transformation")
-            return built
+            return adapt(built)
 
-        rest = build_call(train.optimizer, numbers) if override is None else override
+        rest = (
+            build_call(train.optimizer, numbers)
+            if override is None
+            else adapt(override)
+        )
         return groups.partition(rest, build_call)
 
     def build(
@@ -205,10 +221,10 @@ def _expose_eval_params(task: Task, scheme: Scheme, is_cut: bool) -> Task:
 def describe_unread_model(obstacle: str) -> str:
     """Returns the warning that an optimizer's weights for evaluation go unused."""
     return (
-        "a schedule-free optimizer, or one with `eval_params`, keeps the model apart "
-        f"from the weights that it trains, but under {obstacle}, evaluations and the "
-        "result use the latter, whose loss may be higher: choose an optimizer with a "
-        "schedule, such as `adamw`"
+        "a schedule-free optimizer, `lookahead`, or one with `eval_params`, keeps the "
+        f"model apart from the weights that it trains, but under {obstacle}, "
+        "evaluations and the result use the latter, whose loss may be higher: choose "
+        "an optimizer with a schedule, such as `adamw`"
     )
 
 

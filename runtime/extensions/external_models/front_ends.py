@@ -125,7 +125,7 @@ def convert_for_training(
         )
         _warn_of_unadapted(model.graph_model.tensors, scheme.train)
     functions: dict[str, Any] = {
-        name: torch_parts.TorchLoss(
+        name: torch_parts.convert_loss(
             function,
             source,
             has_images=has_images,

@@ -21,6 +21,7 @@ from flax import nnx
 
 from diamond.compiler.step.batch_tree import name_nodes
 from diamond.compiler.step.task import count_gathered_parts, override_gather
+from diamond.runtime.core.models.modes import find_loss_switches, pass_mode
 from diamond.runtime.core.tasks.loss_probe import ModelCall, ModelCalled
 from diamond.runtime.extensions.external_models.graphs import tracing
 from diamond.runtime.extensions.external_models.graphs.graph import (
@@ -271,7 +272,17 @@ def convert_module(
         wants_logits: Whether to return only the field `logits`, if the module's result
             has such a field.
         trained_modes: For inference, the modes that its layers had in training.
+
+    Raises:
+        ValueError: If a tensor is on the device `meta`.
     """
+    for path, tensor in (*source.named_parameters(), *source.named_buffers()):
+        if tensor.is_meta:
+            raise ValueError(
+                f"`{path}` of `{type(source).__name__}` is on the device `meta`, so it "
+                "has no values: build the module on the CPU, or call "
+                '`model.to_empty(device="cpu")` and then initialize or load its weights'
+            )
 
     def call(args: Any, kwargs: Any) -> Any:
         if has_images:
@@ -300,6 +311,20 @@ def _compute_logits(model: Any, x: Any) -> Any:
     is_named = isinstance(x, Mapping) and x.keys() <= names.keys()
     outputs = model(**x) if is_named else model(x)
     return getattr(outputs, "logits", outputs)
+
+
+def convert_loss(loss: Any, source: Any, **options: bool) -> Callable[..., Any]:
+    """Returns the `TorchLoss` of a loss, or one for each mode if it has a switch."""
+    if not find_loss_switches(loss):
+        return TorchLoss(loss, source, **options)
+    # Each keeps its own graphs, and traces them in the mode in which it is called.
+    losses = {x: TorchLoss(pass_mode(loss), source, **options) for x in (True, False)}
+
+    def compute(model: Any, batch: Any, train: bool = True) -> Any:
+        return losses[train](model, batch)
+
+    compute.torch_loss = loss  # type: ignore[attr-defined]
+    return compute
 
 
 class TorchLoss:

@@ -11,6 +11,7 @@ import jax
 from diamond.compiler.step.batch_tree import Template, name_nodes, unflatten_batch
 from diamond.compiler.step.task import Batch, BatchShapes
 from diamond.runtime.core.data.python.user_arrays import Padded
+from diamond.runtime.core.models.modes import SWITCHES, evaluating, pass_mode
 from diamond.runtime.core.tasks.loss_probe import find_model_call
 from diamond.runtime.core.tasks.losses import LossFn
 
@@ -34,14 +35,20 @@ def describe_call(loss: LossFn | None, template: Template, shapes: BatchShapes) 
     parts = name_nodes(template)
     calls: list[Any] = []
 
+    @evaluating()
     def trace(arrays: Batch) -> None:
         if loss is None:
             calls.append(((parts["x"],), {}))
             return
         batch = unflatten_batch(template, arrays)
         found = {id(node): parts[name] for name, node in name_nodes(batch).items()}
-        args, kwargs = find_model_call(loss, batch)
-        keywords = {key: found[id(x)] for key, x in kwargs.items()}
+        args, kwargs = find_model_call(pass_mode(loss), batch)
+        # The model of `predict` sets its switches itself.
+        keywords = {
+            key: found[id(x)]
+            for key, x in kwargs.items()
+            if not (key in SWITCHES and isinstance(x, bool))
+        }
         calls.append((tuple(found[id(x)] for x in args), keywords))
 
     try:

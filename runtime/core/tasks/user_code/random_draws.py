@@ -3,7 +3,7 @@
 An example key goes by the leading dim of what it samples (see
 `models/example_keys.py`). One shape cannot tell `[examples * tokens]` from a width that
 the examples happen to divide, so the training loss is traced for two numbers of
-examples, and the shapes are compared.
+examples, and the shapes are compared. An evaluation should draw no numbers at all.
 """
 
 import math
@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend import core
 
-from diamond.compiler.backend.compat import iter_equations
+from diamond.compiler.backend.compat import dce_jaxpr, iter_equations, unwrap_jaxpr
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import (
@@ -103,6 +103,31 @@ def check_random_draws(task: Task, scheme: Scheme, shapes: BatchShapes) -> None:
         hint = ". To share `[1, ...]`, a microbatch needs two examples or more"
         hint = hint if num_examples == 1 else ""
         warn_user(f"{doubts[0]}: {SHAPE_ADVICE}{hint}")
+
+
+def check_evaluation_draws(traced: Any, *, may_sample: bool = False) -> None:
+    """Warns if random numbers reach the results of a traced evaluation.
+
+    With `may_sample`, only the masks of dropout count. A loss that knows the mode may
+    mean to draw other numbers, such as the noise of a diffusion model.
+    """
+
+    def has_draws(jaxpr: core.Jaxpr) -> bool:
+        return any(
+            equation.params.get("name") == "_bernoulli"
+            if may_sample
+            else equation.primitive.name in ("random_bits", "random_gamma")
+            for equation in iter_equations(jaxpr)
+        )
+
+    jaxpr = unwrap_jaxpr(traced)
+    if has_draws(jaxpr) and has_draws(dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[0]):
+        warn_user(
+            "evaluations draw random numbers, as dropout does in training, so held-out "
+            "metrics may be wrong: give the model's `__call__` an argument "
+            "`train=True`, or write `loss(model, batch, train=True)`, and turn dropout "
+            "off where `train` is false. A loss with that argument may draw other noise"
+        )
 
 
 def _trace_draws(

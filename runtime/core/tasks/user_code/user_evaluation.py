@@ -29,6 +29,7 @@ from diamond.dsl.vocabulary import Ensemble, Scheme
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.core.data.dataset import make_batch_shapes
+from diamond.runtime.core.models.modes import Mode, evaluating
 from diamond.runtime.core.tasks.loss_probe import (
     compute_loss_from_outputs,
     find_model_call,
@@ -66,6 +67,7 @@ class LossEvaluation(NamedTuple):
         num_held_out: Number of examples to evaluate on, or 0 if it is unknown.
         metrics: The user's own metrics by name.
         forward: The user's function `(model, batch) -> outputs`, or None.
+        mode: That of the model when the loss calls it.
     """
 
     loss: LossFn
@@ -76,6 +78,7 @@ class LossEvaluation(NamedTuple):
     num_held_out: int
     metrics: Mapping[str, user_metrics.UserMetric]
     forward: Forward | None
+    mode: Mode
 
 
 def add_evaluation(task: Task, scheme: Scheme, job: LossEvaluation) -> Task:
@@ -101,6 +104,7 @@ def add_evaluation(task: Task, scheme: Scheme, job: LossEvaluation) -> Task:
     by_example = set(job.names) - by_batch - set(logged)
     loss_and_aux = task.loss_and_aux or task.weighted_loss or task.loss
 
+    @evaluating(job.mode)
     def measure(params: Params, batch: Batch) -> dict[str, jax.Array]:
         loss = functools.partial(loss_and_aux, params)
         return measure_values(loss, dict(batch), by_example, by_batch)
@@ -129,7 +133,7 @@ def add_evaluation(task: Task, scheme: Scheme, job: LossEvaluation) -> Task:
         score = user_metrics.score_user_metrics(job.metrics, job.template, kind)
         task = user_metrics.add_score(task, score, job.metrics, job.shapes)
     forwards = {kind: _make_forward(job, kind) for kind in kinds}
-    predict = user_metrics.make_predict(task, forwards, precision)
+    predict = user_metrics.make_predict(task, forwards, precision, job.mode)
     if kinds:
         is_called = job.forward is None and _trace_arguments(job) is not None
         task = task._replace(measures_like_loss=is_called, measures_unrounded=True)
@@ -198,7 +202,9 @@ def _choose_outputs(job: LossEvaluation, *, is_for_scheme: bool) -> str:
 
 def _trace_outputs(task: Task, job: LossEvaluation, kind: str) -> Any:
     """Returns the shapes of the outputs, which must have a row per example."""
-    predict = user_metrics.make_predict(task, {kind: _make_forward(job, kind)}, "fp32")
+    predict = user_metrics.make_predict(
+        task, {kind: _make_forward(job, kind)}, "fp32", job.mode
+    )
     outputs = jax.eval_shape(predict, trace_model_state(task), dict(job.shapes))[kind]
     user_metrics.check_output_rows(outputs, next(iter(job.shapes.values())).shape[0])
     return outputs

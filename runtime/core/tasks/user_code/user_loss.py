@@ -11,7 +11,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.backend.compat import dce_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr, iter_equations, unwrap_jaxpr
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
@@ -29,8 +29,10 @@ from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.core.models.modes import Mode, evaluating, pass_mode
 from diamond.runtime.core.tasks.losses import LossFn
 from diamond.runtime.core.tasks.user_code.decomposition import ReadBatch, find_coupled
+from diamond.runtime.core.tasks.user_code.random_draws import check_evaluation_draws
 
 # Keys that `metrics.jsonl` and evaluations already use, and that `aux` must avoid.
 RESERVED_NAMES = (
@@ -46,6 +48,7 @@ RESERVED_NAMES = (
 
 def adapt_loss(loss: LossFn, template: Template) -> LossFn:
     """Wraps a loss to take a flat batch, and to return each sum of means as one."""
+    loss = pass_mode(loss)
 
     def adapted(model: Any, batch: Batch) -> Any:
         num_examples = len(batch[jax.tree.leaves(template)[0]])
@@ -72,6 +75,7 @@ def check_user_loss(
     scheme: Scheme,
     shapes: BatchShapes,
     read_batch: ReadBatch | None,
+    mode: Mode,
 ) -> tuple[Task, list[str], set[str]]:
     """Validates a user-defined loss and adapts the task to its return type.
 
@@ -83,6 +87,7 @@ def check_user_loss(
         scheme: Training configuration, which determines how batches are split.
         shapes: Shapes and dtypes of a batch.
         read_batch: Returns a real batch to test the loss on. None without data.
+        mode: That in which the loss is evaluated.
 
     Returns:
         A task whose `loss` returns a scalar, the names of the loss and of the values
@@ -93,7 +98,15 @@ def check_user_loss(
             on the parameters or on gathered examples.
     """
     params = task.abstract_params()
+    trained = jax.jit(task.loss).trace(params, dict(shapes))
+    evaluated = jax.jit(evaluating(mode)(task.loss)).trace(params, dict(shapes))
     output = jax.eval_shape(task.loss, params, dict(shapes))
+    if jax.tree.structure(output) != jax.tree.structure(evaluated.out_info):
+        raise ValueError(
+            "the loss returns other values in an evaluation than in training: return "
+            "the same kind of loss, and the same keys in `aux`, whatever `train` is"
+        )
+    check_evaluation_draws(evaluated.jaxpr, may_sample=mode == Mode.EVALUATION)
     task = _adapt_to_output(task, output)
     _, aux = split_aux(output)
     names = ["loss", *aux]
@@ -111,9 +124,14 @@ def check_user_loss(
         )
     coupled = {"loss"} if gathered else set()
     if aux or not gathered:
-        coupled |= find_coupled(exact_task.loss, names, params, shapes, read_batch)
+        exact_loss = evaluating(mode)(exact_task.loss)
+        coupled |= find_coupled(exact_loss, names, params, shapes, read_batch)
     n = count_batch_parts(scheme, task)
-    if "loss" in coupled and not gathered and n > 1:
+    is_split, in_training = n > 1 and not gathered, coupled
+    # Batch statistics would couple the examples, but Diamond pools those itself.
+    if is_split and task.variables is None and _differ(trained.jaxpr, evaluated.jaxpr):
+        in_training = find_coupled(exact_task.loss, names, params, shapes, read_batch)
+    if is_split and "loss" in in_training:
         warn_user(
             "the loss of a batch is not the mean of its examples' losses, and it is "
             f"computed separately for each of {n} parts of a batch: this trains "
@@ -122,6 +140,15 @@ def check_user_loss(
             "`diamond.gather_batch`"
         )
     return task._replace(differentiable_gathers=gathered), names, coupled
+
+
+def _differ(*jaxprs: Any) -> bool:
+    """Returns whether two traces have different operations."""
+    one, other = (
+        [equation.primitive for equation in iter_equations(unwrap_jaxpr(jaxpr))]
+        for jaxpr in jaxprs
+    )
+    return one != other
 
 
 def count_batch_parts(scheme: Scheme, task: Task) -> int:

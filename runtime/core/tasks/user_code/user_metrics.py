@@ -24,6 +24,7 @@ from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Params, Ta
 from diamond.dsl.vocabulary.metrics import Metric
 from diamond.runtime.core.models.blocks import NoLoopError, intercept_blocks
 from diamond.runtime.core.models.mixture import prepare_evaluation
+from diamond.runtime.core.models.modes import Mode, evaluating
 from diamond.runtime.core.tasks.loss_probe import (
     compute_loss_from_outputs,
     find_model_call,
@@ -54,9 +55,12 @@ def call_like_loss(loss: LossFn, model: Any, batch: Batch) -> Any:
 
 
 def make_predict(
-    task: Task, forwards: Mapping[str, Forward], precision: str
+    task: Task, forwards: Mapping[str, Forward], precision: str, mode: Mode
 ) -> Callable[[Params, Batch], dict[str, Any]]:
-    """Returns the function `(params, batch) -> outputs` for each kind of `forwards`."""
+    """Returns the function `(params, batch) -> outputs` for each kind of `forwards`.
+
+    `mode` is that of the model if it is called as the loss calls it.
+    """
 
     def apply(kind: str, params: Params, batch: Batch) -> Any:
         def forward(module: Any, batch: Batch) -> Any:
@@ -65,7 +69,8 @@ def make_predict(
             return forwards[kind](model, batch)
 
         assert task.module is not None
-        module, settings = task.module(params), get_loop_settings()
+        with evaluating(mode if kind == CALLED else Mode.EVALUATION):
+            module, settings = task.module(params), get_loop_settings()
         if not (settings.replace_blocks or settings.make_feed or settings.marks_blocks):
             return forward(module, batch)
         try:  # Only the loss has been probed.

@@ -33,11 +33,19 @@ from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.python.user_datasets import count_held_out
 from diamond.runtime.core.models import ModuleFactory
 from diamond.runtime.core.models.array_trees import make_tree_factory
+from diamond.runtime.core.models.modes import (
+    choose_evaluation,
+    evaluating,
+    report_doubts,
+)
 from diamond.runtime.core.tasks.losses import LossFn
 from diamond.runtime.core.tasks.task import make_task
 from diamond.runtime.core.tasks.tracing import inspect_module
 from diamond.runtime.core.tasks.user_code.decomposition import ReadBatch
-from diamond.runtime.core.tasks.user_code.random_draws import check_random_draws
+from diamond.runtime.core.tasks.user_code.random_draws import (
+    check_evaluation_draws,
+    check_random_draws,
+)
 from diamond.runtime.core.tasks.user_code.user_evaluation import (
     LossEvaluation,
     add_evaluation,
@@ -111,6 +119,7 @@ class UserParts:
             loss = _SchemeLoss(term.function, **term.arguments())
         return replace(self, model=model, loss=loss)
 
+    @report_doubts()
     def make_task(
         self,
         scheme: Scheme,
@@ -170,7 +179,7 @@ class UserParts:
                 score = score_user_metrics(metrics, template, None)
                 task = add_score(keep_outputs(task), score, metrics, shapes)
             return task._replace(batch_template=template)
-        loss = adapt_loss(self.loss, template)
+        loss, mode = adapt_loss(self.loss, template), choose_evaluation(self.loss)
         # The numerical test of the loss needs more precision than bf16 offers.
         task = exact_task = build(scheme, loss=loss, optimizer=self.optimizer)
         if self.model is not None:
@@ -179,14 +188,22 @@ class UserParts:
             fp32_train = replace(scheme.train, precision="fp32")
             exact_task = build(replace(scheme, train=fp32_train), loss=loss)
         checked, names, coupled = check_user_loss(
-            task, exact_task, scheme, shapes, read_batch
+            task, exact_task, scheme, shapes, read_batch, mode
         )
         task = checked._replace(has_own_derivatives=_differentiates(task, shapes))
         num_held_out = (
             count_held_out(data) if data is not None and coupled - {"loss"} else 0
         )
         evaluation = LossEvaluation(
-            loss, names, coupled, shapes, template, num_held_out, metrics, self.forward
+            evaluating()(loss),
+            names,
+            coupled,
+            shapes,
+            template,
+            num_held_out,
+            metrics,
+            self.forward,
+            mode,
         )
         return add_evaluation(task, scheme, evaluation)._replace(
             batch_template=template
@@ -269,6 +286,9 @@ def _check_batch(task: Task, shapes: BatchShapes) -> None:
             f"the model does not fit a batch of {join_words(arrays, 'and')}: "
             f"{error}{advice}"
         ) from error
+    # JAX has kept the trace from above.
+    traced = jax.jit(task.predictions.predict).trace(params, dict(shapes))
+    check_evaluation_draws(traced.jaxpr)
 
 
 def _differentiates(task: Task, shapes: BatchShapes) -> bool:

@@ -530,3 +530,22 @@ def test_a_run_without_a_record_of_modes_takes_the_module_as_it_is(tmp_path):
     with pytest.warns(UserWarning, match="merged in `first`.* does not record"):
         found = diamond.predict(tmp_path, BATCH["x"], model=net)
     np.testing.assert_array_equal(found["probabilities"], expected)
+
+
+def test_a_module_without_values_is_refused():
+    with pytest.raises(
+        ValueError, match=r"`first\.weight` of `Net` .* `meta`.*to_empty"
+    ):
+        diamond.compile(scheme_of(), Net().to("meta"), batch=BATCH)
+
+
+def test_a_loss_in_pytorch_learns_the_mode():
+    def loss(model, batch, train):
+        return F.cross_entropy(model(batch["x"]), batch["y"]) + 100 * train
+
+    model = Net()
+    expected = loss(model, {k: torch.tensor(x) for k, x in BATCH.items()}, False).item()
+    program = diamond.compile(scheme_of(), model, loss, batch=BATCH)
+    state = program.init(jax.random.key(0))
+    assert program.evaluate(state, BATCH)["loss"] == pytest.approx(expected, abs=1e-5)
+    assert program.step(state, BATCH)[1]["loss"].mean() == pytest.approx(expected + 100)
