@@ -63,10 +63,15 @@ def _is_float_array(leaf: Any) -> bool:
     return is_array and jnp.issubdtype(leaf.dtype, jnp.inexact)
 
 
+def has_equinox_state(node: Any) -> bool:
+    """Returns whether a node of a tree is a layer that reads an `eqx.nn.State`."""
+    fields = getattr(node, "__dict__", {}).values()
+    return any(type(field).__name__ == "StateIndex" for field in fields)
+
+
 def _refuse_equinox_state(model: Any) -> None:
     def updates_state(node: Any) -> bool:
-        kinds = (type(x).__name__ for x in getattr(node, "__dict__", {}).values())
-        return getattr(node, "inference", True) is False and "StateIndex" in kinds
+        return has_equinox_state(node) and getattr(node, "inference", True) is False
 
     for layer in filter(updates_state, jax.tree.leaves(model, is_leaf=updates_state)):
         raise ValueError(

@@ -142,7 +142,7 @@ def set_switches(
             note_doubt(
                 f"`{name}` keeps its default of {default} in training, so the model "
                 "may train without dropout and with fixed batch statistics: make "
-                f"{value} the default, or pass `{name}` to the model in your loss"
+                f"{value} the default, or have your loss pass `{name}` to the model"
             )
     return tuple(positional), keywords
 

@@ -19,6 +19,7 @@ from flax.core import FrozenDict
 from flax.core.scope import in_filter, union_filters
 
 from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.core.models.array_trees import has_equinox_state
 from diamond.runtime.core.models.modes import (
     SWITCHES,
     Mode,
@@ -244,7 +245,8 @@ def _iter_parts(value: Any) -> Iterator[tuple[Any, Any]]:
     """Yields the names and values in a container or a config. NNX's nodes have none."""
     if isinstance(value, nnx.Pytree | nnx.Variable | type):
         return
-    if dataclasses.is_dataclass(value):
+    # A layer with a state has to stay in evaluation mode.
+    if dataclasses.is_dataclass(value) and not has_equinox_state(value):
         names = (field.name for field in dataclasses.fields(value))
         yield from ((name, getattr(value, name, None)) for name in names)
     elif isinstance(value, SimpleNamespace):

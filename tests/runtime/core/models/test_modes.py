@@ -359,6 +359,16 @@ def test_a_loss_that_passes_mutable_keeps_the_statistics_of_each_device():
     np.testing.assert_allclose(trained, expected, 1e-5)
 
 
+class Masked(linen.Module):
+    @linen.compact
+    def __call__(self, x, train=True):
+        return linen.Dense(3)(linen.BatchNorm(not train)(x, mask=x > 2))
+
+
+def test_a_masked_norm_on_several_devices_gets_a_warning():
+    assert any("`mask`" in x for x in list_warnings(bridge(Masked()), size=2))
+
+
 class StateIndex(struct.PyTreeNode):
     """Equinox marks the state of a layer with a field of this class."""
 
@@ -367,4 +377,4 @@ def test_a_state_of_equinox_is_refused_unless_it_is_fixed():
     layer = Tree(jnp.ones(()), parts=StateIndex())
     with pytest.raises(ValueError, match=r"`Tree` updates an `eqx\.nn\.State`"):
         functionalize(lambda rngs: [layer])
-    assert functionalize(lambda rngs: layer.replace(inference=True)).dtypes
+    assert not list_warnings(layer.replace(inference=True), lambda model, _: model.w)
