@@ -13,7 +13,8 @@ from diamond.runtime.base.system.notes import NoteFn, as_warning
 def warn_user(message: str) -> None:
     """Like `warnings.warn`, at the innermost caller outside of Diamond."""
     frame, level = inspect.currentframe(), 1
-    while frame and frame.f_globals.get("__name__", "").startswith("diamond."):
+    own = "diamond.", "contextlib"  # The latter calls Diamond's context managers.
+    while frame and frame.f_globals.get("__name__", "").startswith(own):
         frame, level = frame.f_back, level + 1
     warnings.warn(message, DiamondWarning, stacklevel=level)
 

@@ -174,9 +174,16 @@ class _SwitchedLinen(nnx.bridge.ToNNX):
             for name, (index, _) in switches.items()
         )
         with linen.intercept_methods(functools.partial(_adapt_norm, axes, trains)):
-            if trains:
-                mutable = union_filters(mutable or False, _STATISTICS)
-            return call(mutable=mutable)
+            if not trains:
+                return call(mutable=mutable)
+            attributes = dict(vars(self))
+            outputs = call(mutable=union_filters(mutable or False, _STATISTICS))
+        # `ToNNX` replaces its variables, but `remat` and loops follow their values.
+        if not mutable:
+            statistics = nnx.to_pure_dict(nnx.state(self, nnx.BatchStat))
+            vars(self).update(attributes)
+            nnx.update(self, statistics)
+        return outputs
 
 
 def _adapt_norm(
