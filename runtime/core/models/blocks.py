@@ -226,8 +226,9 @@ def intercept_blocks(module: Any, remat: str, are_chained: bool) -> Any:
         return module
     route = _Route(module, remat, are_chained)
     for block in module.blocks:
-        if not hasattr(block, "_diamond_route"):  # A block may stand there twice.
-            block._diamond_route = route
+        if not hasattr(block, "to_nnx__route"):  # A block may stand there twice.
+            # `ToNNX` takes an attribute without this prefix for a variable of Linen.
+            block.to_nnx__route = route
             object.__setattr__(block, "__class__", _intercept_class(block.__class__))
     return module
 
@@ -315,6 +316,6 @@ def _is_node(value: Any) -> bool:
 @functools.cache
 def _intercept_class(cls: type) -> type:
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return self._diamond_route.apply(self, args, kwargs)
+        return self.to_nnx__route.apply(self, args, kwargs)
 
     return derive_class(cls, (cls,), {"__call__": call})

@@ -378,3 +378,18 @@ def test_a_state_of_equinox_is_refused_unless_it_is_fixed():
     with pytest.raises(ValueError, match=r"`Tree` updates an `eqx\.nn\.State`"):
         functionalize(lambda rngs: [layer])
     assert not list_warnings(layer.replace(inference=True), lambda model, _: model.w)
+
+
+class Blocks(nnx.Module):
+    def __init__(self, rngs):
+        self.blocks = nnx.List([bridge(Local())(rngs)])
+
+    def __call__(self, x):
+        return self.blocks[0](x)
+
+
+def test_a_block_in_linen_updates_its_statistics_under_remat():
+    program = diamond.compile(make_scheme(1, "remat = block"), Blocks, batch=BATCH)
+    state, _ = program.step(program.init(jax.random.key(0)), BATCH)
+    mean = state.variables["blocks"]["0"]["BatchNorm_0"]["mean"]
+    np.testing.assert_allclose(mean, 0.01 * X.mean(0), 1e-5)
