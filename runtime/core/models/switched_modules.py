@@ -121,7 +121,8 @@ def _switch_linen(layer: Any, mode: Mode) -> None:
     layer.to_nnx__module = _switch_fields(layer.to_nnx__module, mode)
     layer.to_nnx__mode, layer.to_nnx__axes = mode, ()
     if not isinstance(layer, _SwitchedLinen):
-        object.__setattr__(layer, "__class__", _derive_linen(type(layer)))
+        cls: type = type(layer)
+        object.__setattr__(layer, "__class__", _derive_linen(cls))
 
 
 @functools.cache

@@ -19,10 +19,8 @@ class _State(NamedTuple):
 
 def is_lookahead(optimizer: optax.GradientTransformation) -> bool:
     """Returns whether an optimizer is a result of `optax.lookahead`."""
-    return (
-        getattr(getattr(optimizer, "update", None), "__module__", "")
-        == optax.lookahead.__module__
-    )
+    update = getattr(optimizer, "update", None)
+    return getattr(update, "__module__", "") == str(optax.lookahead.__module__)
 
 
 def check_lookahead(state: Any) -> None:

@@ -183,7 +183,8 @@ def check_stages(
     batch = make_batch_shapes(shapes, batch_size)
     params = task.abstract_params()
     # Trace the unsplit loss first, so that its errors are not blamed on the pipeline.
-    jax.eval_shape(task.loss, params, batch)
+    # The lambda keeps JAX from reusing this trace of an evaluation for training.
+    jax.eval_shape(lambda *arguments: task.loss(*arguments), params, batch)
     _check_call(module, loss, trace_init(module.full.init), batch, axis)
 
     # Blocks must keep their input's shape, and `head` must feed the loss.

@@ -101,7 +101,7 @@ def check_user_loss(
     trained = jax.jit(task.loss).trace(params, dict(shapes))
     evaluated = jax.jit(evaluating(mode)(task.loss)).trace(params, dict(shapes))
     output = jax.eval_shape(task.loss, params, dict(shapes))
-    if jax.tree.structure(output) != jax.tree.structure(evaluated.out_info):
+    if len({jax.tree.structure(x) for x in (output, evaluated.out_info)}) > 1:
         raise ValueError(
             "the loss returns other values in an evaluation than in training: return "
             "the same kind of loss, and the same keys in `aux`, whatever `train` is"
