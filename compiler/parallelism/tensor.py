@@ -9,8 +9,10 @@ column-parallel and the second row-parallel:
 
 The backward pass all-reduces the gradient of x. Cross entropy communicates only the
 maximum logit, the sum of exponentials and the target's logit, so the full logits are
-never materialized. Parameters without a shardable dim (norms, or a vocabulary that the
-axis size does not divide) are replicated, as are their gradients.
+never materialized. Parameters without a shardable dim, such as norms, are replicated,
+as are their gradients. A vocabulary that the axis size does not divide, such as 50,257,
+is padded in the state with rows that no loss, checkpoint or export has. Only one with
+fewer tokens than the square of that size is replicated.
 
 The axis size must divide the query heads, but not the key heads. If it does not divide
 those, every device holds all weights of the keys and values, and computes only the key

@@ -118,6 +118,14 @@ class ZeroCut(NamedTuple):
         """The number of devices along the axes."""
         return math.prod(group.size for group in self.groups)
 
+    @property
+    def rank(self) -> jax.Array:
+        """The index of this device's shard, `int32[]`."""
+        rank = self.groups[0].rank
+        for group in self.groups[1:]:
+            rank = rank * group.size + group.rank
+        return rank
+
     def pad(self, x: jax.Array) -> jax.Array:
         """Appends the zeros that make a full parameter or gradient divisible."""
         return self._resize(x, round_up(self.length, self.num_shards))
@@ -180,8 +188,8 @@ class ZeroGroup:
             if cut.dim is not None:
                 x = cut.pad(x)
                 size = x.shape[cut.dim] // cut.num_shards
-                rank = jax.lax.axis_index(tuple(group.axis for group in cut.groups))
-                leaves[i] = jax.lax.dynamic_slice_in_dim(x, rank * size, size, cut.dim)
+                start = cut.rank * size
+                leaves[i] = jax.lax.dynamic_slice_in_dim(x, start, size, cut.dim)
         return jax.tree.unflatten(treedef, leaves)
 
     def all_gather(self, shards: Tree) -> Tree:

@@ -256,7 +256,8 @@ class Program:
         If `train.average` is set, returns the running average over steps instead of the
         latest values. Frozen parameters that the state has in bf16 are widened to fp32,
         but the kernels that `lora(base = ...)` quantizes stay packed into bytes.
-        For a schedule-free optimizer, these are its weights for evaluation.
+        For a schedule-free optimizer, these are its weights for evaluation. The arrays
+        have their true shapes, and are not sharded along a dim that the state pads.
 
         Returns:
             A nested dict that `nnx.update` accepts, including batch statistics and

@@ -13,6 +13,8 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from diamond.runtime.core.models.modes import note_doubt
+
 
 class TreeParam(nnx.Param[Any]):
     """A parameter that the user's code knows as a plain array."""
@@ -31,15 +33,14 @@ def wrap_arrays(model: Any) -> Any:
     """Makes parameters of a tree's floats, unless it has modules or variables of NNX.
 
     Raises:
-        ValueError: If the model is a single array or a module of Linen, or if it
-            would have to update a state of Equinox.
+        ValueError: If the model is a single array, or a module of Linen.
     """
     _refuse_linen(model)
     if _is_float_array(model):
         raise ValueError('the model is one array: put it in a dict, as `{"w": array}`')
     if any(map(_is_nnx, jax.tree.leaves(model, is_leaf=_is_nnx))):
         return model
-    _refuse_equinox_state(model)
+    _doubt_equinox_state(model)
     return jax.tree.map(
         lambda x: TreeParam(jnp.asarray(x)) if _is_float_array(x) else x, model
     )
@@ -69,15 +70,16 @@ def has_equinox_state(node: Any) -> bool:
     return any(type(field).__name__ == "StateIndex" for field in fields)
 
 
-def _refuse_equinox_state(model: Any) -> None:
+def _doubt_equinox_state(model: Any) -> None:
     def updates_state(node: Any) -> bool:
         return has_equinox_state(node) and getattr(node, "inference", True) is False
 
     for layer in filter(updates_state, jax.tree.leaves(model, is_leaf=updates_state)):
-        raise ValueError(
+        note_doubt(
             f"`{type(layer).__name__}` updates an `eqx.nn.State`, which Diamond does "
-            "not keep: use a layer without state, such as `eqx.nn.GroupNorm`, fix the "
-            "state with `inference=True`, or write the model in Flax"
+            "not keep, so it is evaluated as in training: use a layer without state, "
+            "such as `eqx.nn.GroupNorm`, fix the state with `inference=True`, or write "
+            "the model in Flax"
         )
 
 

@@ -253,7 +253,7 @@ def _iter_parts(value: Any) -> Iterator[tuple[Any, Any]]:
     """Yields the names and values in a container or a config. NNX's nodes have none."""
     if isinstance(value, nnx.Pytree | nnx.Variable | type):
         return
-    # A layer with a state has to stay in evaluation mode.
+    # Diamond keeps no state of Equinox, so a layer with one stays in its mode.
     if dataclasses.is_dataclass(value) and not has_equinox_state(value):
         names = (field.name for field in dataclasses.fields(value))
         yield from ((name, getattr(value, name, None)) for name in names)

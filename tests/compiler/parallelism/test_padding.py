@@ -1,7 +1,7 @@
 """Any number of devices shares a model, over any axes, and trains as one device."""
 
-import math
 from dataclasses import replace
+from pathlib import Path
 
 import jax
 import numpy as np
@@ -10,9 +10,11 @@ import pytest
 from diamond.compiler.parallelism.padding import Padding, ParamShapes
 from diamond.compiler.parallelism.sharding import drop_gathered_axes, shard_tensors
 from diamond.compiler.passes.begin_plan import make_mesh_axes
-from diamond.compiler.passes.trace_task import plan_scheme
+from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import TensorSpec, to_local_tensor
+from diamond.dsl.load import load_scheme
 from diamond.runtime.core.reference import ReferenceEngine
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.odd_meshes import (
     MUON,
     Tokens,
@@ -88,17 +90,7 @@ LIKE_THE_REFERENCE = {
         *("", "layers = 2; tied = true"),
     ),
 }
-# These are the shapes of Llama 3 8B, with how often each occurs.
-LLAMA = {
-    (128256, 4096): 1,
-    (4096, 128256): 1,
-    (4096, 32, 128): 32,
-    (4096, 8, 128): 64,
-    (32, 128, 4096): 32,
-    (4096, 14336): 64,
-    (14336, 4096): 32,
-    (4096,): 65,
-}
+CLUSTERS = sorted(Path("examples/clusters").glob("*.diamond"))
 
 
 @pytest.fixture(autouse=True)
@@ -107,20 +99,25 @@ def _in_fp64():
         yield
 
 
-def _count_held(tensors, axes):
-    sizes = {axis.name: axis.size for axis in axes}
-    return [to_local_tensor(x, sizes).elements for x in shard_tensors(tensors, axes)]
+@pytest.mark.parametrize("path", CLUSTERS, ids=lambda path: path.stem)
+def test_a_published_layout_is_accepted(path):
+    scheme, warnings = load_scheme(path)
+    assert scheme.name == path.stem and not warnings
 
 
 def test_a_device_holds_its_share_of_llama_for_every_count():
-    tensors = [TensorSpec("w", shape, "float32") for shape in LLAMA]
-    total = sum(count * math.prod(shape) for shape, count in LLAMA.items())
-    [axis] = make_mesh_axes(odd_scheme("gpu = 2", "zero over gpu"))
+    scheme, _ = load_scheme(Path("examples/clusters/llama_8b.diamond"))
+    # One block stands for all 32, which are slow to trace.
+    shallow = replace(scheme, model=replace(scheme.model, layers=1))
+    tensors = list_tensors(make_task(shallow, Tokens(8)))
+    repeats = [32 if tensor.path.startswith("blocks/") else 1 for tensor in tensors]
+    total = np.dot([tensor.elements for tensor in tensors], repeats)
+    assert total == 8_030_261_248
+    [axis] = make_mesh_axes(scheme)
     for size in range(2, 129):
-        held = np.dot(
-            _count_held(tensors, [replace(axis, size=size)]), [*LLAMA.values()]
-        )
-        assert held <= 1.1 * total / size, size
+        sharded = shard_tensors(tensors, [replace(axis, size=size)])
+        held = [to_local_tensor(x, {axis.name: size}).elements for x in sharded]
+        assert np.dot(held, repeats) <= 1.1 * total / size, size
 
 
 @pytest.mark.parametrize(

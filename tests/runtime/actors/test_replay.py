@@ -16,6 +16,7 @@ LAYERS = "convnet { channels = 2; stages = 1; norm = batchnorm; dropout = 0.2 }"
 CHIPS = "mesh { site = 4; chip = 2 }\n"
 ZERO = CHIPS + "parallelism { zero(stage = 3) over chip }"
 TENSOR = CHIPS + "parallelism { tensor over chip }"
+ODD = "mlp { width = 17; layers = 2 }"  # Two chips pad its second layer.
 INNER = CHIPS + "replicas over chip { }"
 KEPT = f"optimizer = {ADAM}; clip = 0.5; average = ema(decay = 0.9); evaluate = 5"
 SCHEMES = {
@@ -85,6 +86,10 @@ SCHEMES = {
     ),
     "async zero": write_scheme(
         "consistency = asynchronous; compression = int8", mesh=ZERO
+    ),
+    "async padded": write_scheme("consistency = asynchronous", model=ODD, mesh=ZERO),
+    "padded": write_scheme(
+        f"{LOCAL}; compression = sign(block = 8); {QUORUM}", model=ODD, mesh=ZERO
     ),
     "async sites": write_scheme("include async_ps", data=SITES),
     "backup": write_scheme("centralization = parameter_server(backup = 1)"),

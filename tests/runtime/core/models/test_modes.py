@@ -373,10 +373,10 @@ class StateIndex(struct.PyTreeNode):
     """Equinox marks the state of a layer with a field of this class."""
 
 
-def test_a_state_of_equinox_is_refused_unless_it_is_fixed():
+def test_a_state_of_equinox_gets_a_warning_unless_it_is_fixed():
     layer = Tree(jnp.ones(()), parts=StateIndex())
-    with pytest.raises(ValueError, match=r"`Tree` updates an `eqx\.nn\.State`"):
-        functionalize(lambda rngs: [layer])
+    [warning] = list_warnings(layer, lambda model, _: model.w)
+    assert "`Tree` updates an `eqx.nn.State`" in warning
     assert not list_warnings(layer.replace(inference=True), lambda model, _: model.w)
 
 

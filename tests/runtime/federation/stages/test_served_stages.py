@@ -55,13 +55,13 @@ CASES = {
         "mesh": "stage = 2; chip = 3",
         "inner": "zero over chip",
         "model": "tied = true",
-        "train": "average = ema(decay = 0.9); evaluate = 4",
+        "train": "evaluate = 4",
         "batch": 12,
     },
-    "padded base": {
+    "padded lora": {
         "mesh": "stage = 2; chip = 2",
         "inner": "tensor over chip",
-        "train": "adapt = lora(rank = 2)",
+        "train": "adapt = lora(rank = 2); average = ema(decay = 0.9)",
     },
 }
 REPLICAS = {
@@ -140,28 +140,28 @@ def test_a_restarted_coordinator_fetches_only_the_missing_parts(tmp_path, monkey
 def test_losses_weights_and_metrics_equal_those_of_the_mesh_engine(
     name, tmp_path, monkeypatch
 ):
-    study = open_study(tmp_path, monkeypatch, **CASES[name])
+    study, is_lora = open_study(tmp_path, monkeypatch, **CASES[name]), "lora" in name
     study.train()
     read_served_run(study).assert_equal_to_mesh()
-    assert study.coordinator.count("several stages train") == (name != "lora")
+    assert study.coordinator.count("several stages train") == (not is_lora)
     weights = read_run(study.run_dir).tensors
     assert "tokenizer" in read_run(study.run_dir).read_preprocessing()
     assert read_status(study.run_dir).state.startswith("finished")
     [sent] = [x for x in report_run(study.run_dir).sections if x.title == "Bytes sent"]
     assert len(sent.table) == 1 + study.num_sites
-    if name == "lora":
+    if is_lora:
         study.assert_all_have_the_model_of(study.run_dir)
     else:
         with pytest.raises(SetupError, match="only one stage"):
             read_run(study.site_dir(1))
 
     # Every weight has crossed a link once, unless it is frozen.
-    trained = [x for key, x in weights.items() if name != "lora" or "adapter" in key]
-    size = sum(x.nbytes for x in trained) * (2 if name == "lora" else 1)
+    trained = [x for key, x in weights.items() if not is_lora or "adapter" in key]
+    size = sum(x.nbytes for x in trained) * (2 if is_lora else 1)
     audits = [summarize_audit(study.site_dir(i)) for i in range(study.num_sites)]
     models = [audit["sent"]["model"] for audit in audits]
     size += (study.run_dir / "inputs.json").stat().st_size - 100
-    size += 32 * len(trained) * (2 if name == "lora" else 1)  # Each has a digest.
+    size += 32 * len(trained) * (2 if is_lora else 1)  # Each has a digest.
     headers = 2**9 * sum(row["messages"] for row in models)
     assert size < sum(row["bytes"] for row in models) < size + headers
     first, *_, last = (audit["agreed"][0]["text"] for audit in audits)
