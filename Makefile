@@ -34,7 +34,7 @@ PIP_INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet 
 INSTALL := $(if $(UV),"$(UV)" pip install --quiet --python $(BIN)/python,$(PIP_INSTALL))
 ADD_COMPILER := $(INSTALL) --no-deps -c .ci/compilers.lock --target
 TORCH := torch-2.13.0
-WITH_EXTRAS = PYTHONPATH="$(CURDIR)/$(VENV)/$(TORCH):$(CURDIR)/$(VENV)/jupyter:$(CURDIR)/$(VENV)/ray"
+WITH_EXTRAS = PYTHONPATH="$(CURDIR)/$(VENV)/$(TORCH):$(CURDIR)/$(VENV)/jupyter:$(CURDIR)/$(VENV)/ray$(MORE_EXTRAS)"
 MEASURE = CHECKOUT="$(CURDIR)" COVERAGE_PROCESS_START="$(CURDIR)/.ci/coverage.ini" \
   COVERAGE_FILE="$(CURDIR)/.cache/coverage/$(1)"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
@@ -79,7 +79,8 @@ sweep: $(STAMP)
 	$(PYTEST) -m "sweep or hypothesis" --seed $(SEED) $(if $(COUNT),--count $(COUNT)) $(TESTS)
 
 test-all: TORCH := torch-2.14.1
-test-all: $(VENV)/torch-2.14.1 $(VENV)/jupyter $(VENV)/ray compilers
+test-all: MORE_EXTRAS = :$(CURDIR)/$(VENV)/loaders
+test-all: $(VENV)/torch-2.14.1 $(VENV)/jupyter $(VENV)/ray $(VENV)/loaders compilers
 	$(WITH_EXTRAS) $(PYTEST) --seed $(SEED) $(if $(SHARE),--share $(SHARE))
 
 # Under TESTS, a tier may have no case, for which pytest's status is 5. A gap in the gate
@@ -119,8 +120,9 @@ $(VENV)/torch-%: .ci/torch.lock $(STAMP)
 	@mv $@.partial $@
 
 # These stay off that path too. Flax would import IPython in every process, only slow tests
-# need Ray, and only `make docs` needs the generator of the site.
-$(VENV)/jupyter $(VENV)/ray $(VENV)/docs: $(VENV)/%: .ci/%.lock $(STAMP)
+# need Ray, only `make test-all` needs the libraries of loaders, and only `make docs` needs
+# the generator of the site.
+$(VENV)/jupyter $(VENV)/ray $(VENV)/loaders $(VENV)/docs: $(VENV)/%: .ci/%.lock $(STAMP)
 	@echo "installing $< into $@"
 	@rm -rf $@ $@.partial
 	@$(INSTALL) --no-deps -r $< --target $@.partial

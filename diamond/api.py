@@ -11,12 +11,13 @@ import functools
 import signal
 import sys
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import jax
+import numpy as np
 import optax
 from flax import nnx
 
@@ -25,13 +26,14 @@ from diamond.compiler.program.build import build_program
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.batch_tree import flatten_batch, is_readable, make_template
 from diamond.compiler.step.state import State
+from diamond.compiler.step.task import BatchShapes
 from diamond.dsl.check.pretrained import fill_base
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.load import load_scheme, load_text, verify_scheme
 from diamond.dsl.support import check_support, list_objections
-from diamond.dsl.vocabulary import Linear, Scheme
+from diamond.dsl.vocabulary import Linear, Scheme, Transformer
+from diamond.dsl.vocabulary.losses import has_numeric_targets
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.methods import name_user_sums
 from diamond.runtime.assembly.models import Examples, add_imported, build_task
@@ -56,10 +58,16 @@ from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.notes import pass_warnings
 from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
-from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.dataset import Batch, Dataset, Fingerprint
 from diamond.runtime.core.data.options import ReadOptions
-from diamond.runtime.core.data.python.user_data import infer_batch_shapes
-from diamond.runtime.core.data.python.user_datasets import flatten_dataset
+from diamond.runtime.core.data.python.user_data import (
+    infer_batch_shapes,
+    needs_wrapping,
+)
+from diamond.runtime.core.data.python.user_datasets import (
+    FunctionDataset,
+    flatten_dataset,
+)
 from diamond.runtime.core.tasks.lengths import convert_lengths
 from diamond.runtime.core.tasks.sums_contract import Sums
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
@@ -267,14 +275,37 @@ def compile(
     with suspend_user_mesh():
         parts = UserParts(model, loss, optimizer, metrics, forward)
         parts = add_imported(scheme, root, parts).with_plugins(scheme)
-        if data is None and parts.model is None and has_private_files(scheme):
-            # A built-in model takes its sizes from the data of all sites.
-            data, _ = flatten_dataset(open_data(scheme, root), scheme.train.precision)
+        if data is None and parts.model is None and scheme.model is not None:
+            data = _open_sizes(scheme, root, shapes)
         examples = Examples(data, shapes, read_batch, template)
         task = build_task(
             scheme, parts, examples, ReadOptions(root, log=warnings.warn)
         ).task
         return build_program(scheme, task, shapes, devices, overlap=overlap)
+
+
+def _open_sizes(scheme: Scheme, root: Path, shapes: BatchShapes) -> Dataset:
+    """Returns the data from which a built-in model takes its inputs and outputs."""
+    if scheme.data is not None:
+        return flatten_dataset(open_data(scheme, root), scheme.train.precision)[0]
+    classes = getattr(scheme.model, "vocabulary", None)
+    if classes is None and not has_numeric_targets(scheme.train.loss):
+        advice = "set its `vocabulary`"
+        if not isinstance(scheme.model, Transformer):
+            advice = "pass your own `model`"
+        raise ValueError(
+            f"the model of scheme `{scheme.name}` needs the number of classes, which "
+            f"one `batch` does not tell: add a `data` block, or {advice}"
+        )
+    sizes = {name: x.shape for name, x in shapes.items()}
+    dtypes = {name: x.dtype for name, x in shapes.items()}
+
+    def make_zeros(step: int, rows: slice) -> Batch:
+        return {name: np.zeros(size)[rows] for name, size in sizes.items()}
+
+    return FunctionDataset(
+        make_zeros, {}, sizes, dtypes, Fingerprint({}), None, classes
+    )
 
 
 def open_data(scheme: Scheme, root: str | Path = ".") -> Dataset:
@@ -313,7 +344,7 @@ def run(
     model: nnx.Module | Callable[[nnx.Rngs], nnx.Module] | Sums | None = None,
     loss: Callable[[Any, Any], Any] | None = None,
     optimizer: optax.GradientTransformation | None = None,
-    data: Dataset | None = None,
+    data: Dataset | Iterable[Any] | None = None,
     progress: bool = True,
     change: bool = False,
     log: MetricsCallback | None = None,
@@ -353,7 +384,8 @@ def run(
         model: Replaces the scheme's model; see `compile`, or `diamond.sums`.
         loss: Replaces the scheme's loss; see `compile`.
         optimizer: Replaces the scheme's optimizer; see `compile`.
-        data: Replaces the scheme's data. Create it with `diamond.dataset`.
+        data: Replaces the scheme's data. Create it with `diamond.dataset`, or pass a
+            loader with state that yields batches.
         progress: Report progress on stderr, as a bar in a terminal and as plain lines
             otherwise.
         change: Resume even if settings such as the learning rate or the batch size
@@ -405,7 +437,7 @@ def run(
                 engine=engine,
                 peers=peers,
                 user_parts=UserParts(module, loss, optimizer, metrics, forward),
-                user_data=data,
+                user_data=cast("Dataset | None", data),
                 note=reporter.note,
                 run_dir=origin,
                 resumes=(out, checkpoint),
@@ -424,7 +456,7 @@ def run(
 @contextlib.contextmanager
 def _start_training(data: object, progress: bool) -> Iterator[tuple[Peers, Progress]]:
     """Checks `data`, joins the peers, and raises Ctrl-C as Python does."""
-    if data is not None and not hasattr(data, "batch_at"):
+    if data is not None and not (hasattr(data, "batch_at") or needs_wrapping(data)):
         raise TypeError(
             f"`data` must be a dataset, not {type(data).__name__}: write "
             '`data=diamond.dataset({"x": inputs, "y": targets}, batch=64)`'

@@ -90,8 +90,8 @@ def data(function: Function) -> Function:
     that of all sites together, and each site needs at least that many examples.
 
     Args:
-        function: A function that returns a `diamond.dataset`. Its parameters become
-            settings of the `data` block.
+        function: A function that returns a `diamond.dataset`, or a loader with state
+            that yields batches. Its parameters become settings of the `data` block.
 
     Raises:
         ValueError: Under the same conditions as `model`.

@@ -31,6 +31,7 @@ from diamond.runtime.assembly.run_storage import open_origin
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.system.stop_signals import record_stop_signals
+from diamond.runtime.core.data.python.user_datasets import refuse_loader
 from diamond.runtime.core.training.metrics import MetricsCallback
 from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.core.training.saving.hosts import start_hosts
@@ -93,6 +94,7 @@ def launch_islands(
         check_scheme(scheme, min_members)
         session = open_session(scheme, root, engine=None, **options)
     scheme = session.scheme
+    refuse_loader(session.data, "--engine actors")
     preflight(session, progress.note, members.count_batch_shards(scheme))
     num_members = (hosted.num_hosts if hosted else scheme.mesh[0].size) + num_spares
     with contextlib.ExitStack() as stack:

@@ -42,7 +42,12 @@ from diamond.runtime.core.data.old_formats import (
     find_rules,
 )
 from diamond.runtime.core.data.options import ReadOptions
-from diamond.runtime.core.data.python.user_datasets import UserDataset, flatten_dataset
+from diamond.runtime.core.data.python.user_data import to_dataset
+from diamond.runtime.core.data.python.user_datasets import (
+    UserDataset,
+    flatten_dataset,
+    refuse_loader,
+)
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.data.sites.doubts import DOUBTS, GAPS
 from diamond.runtime.core.data.sites.flow import FLOW
@@ -213,6 +218,12 @@ def load_data(
                 rules=rules,
                 descriptions=descriptions,
             )
+        data = to_dataset(data)
+        if peers.num_processes > 1 and (policies or scheme.policy):
+            # A state may hold examples, and all processes would get to see it.
+            refuse_loader(data, "a run of several processes under a policy")
+    if peers.num_processes > 1 and isinstance(data, UserDataset) and data.for_process:
+        data = replace(data, flat=data.for_process(peers.rank, peers.all_gather))
     if scheme.train.privacy is None:
         flat, template = flatten_dataset(data, scheme.train.precision, note, rules)
     else:

@@ -20,6 +20,7 @@ EXPECTED = (
     "needs bitsandbytes",
     "needs timm",
     "needs Ray",
+    "needs the loaders",
     "needs Jupyter",
     "needs XLA's compilers",
     # What a machine may lack.

@@ -2,7 +2,8 @@
 
 A dataset is not an iterator: `batch_at(step)` is a pure function of the step. A run can
 therefore resume from a checkpoint with no more than its place (`place.py`), and each
-process can read only the rows that its devices need.
+process can read only the rows that its devices need. A user's loader is made to look
+like such a function, for which checkpoints must also store its state.
 
 Every dataset also has a `Fingerprint`, which checkpoints record so that a run is never
 resumed on different data.
@@ -146,6 +147,22 @@ def make_batch_shapes(
     }
 
 
+class StatefulBatches(Protocol):
+    """One process's source of batches, which needs more than an index to find one."""
+
+    def describe(self, index: int) -> dict[str, Any]:
+        """Returns the JSON that a checkpoint stores if its next batch is `index`."""
+
+    def resume(
+        self, index: int, entries: Sequence[Mapping[str, Any]], *, may_restart: bool
+    ) -> None:
+        """Goes on with batch `index`, given what the processes have stored for it.
+
+        Raises:
+            DataError: If no entry fits, unless the source `may_restart`.
+        """
+
+
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
     """Identifies the contents of a dataset across restarts and across processes.
@@ -170,6 +187,7 @@ class Fingerprint:
             change a figure. See `sites/doubts.py`.
         find_places: For a corpus, takes the index of a batch, and returns where
             each source is before it. See `corpus/places.py`.
+        loader: For a loader, saves and restores its state. See `python/loaders/`.
     """
 
     digests: Mapping[str, str]
@@ -182,6 +200,7 @@ class Fingerprint:
     merged: Mapping[str, str] = field(default_factory=dict)
     doubts: Sequence[tuple[int | None, str, str]] = ()
     find_places: Callable[[int], Any] | None = field(default=None, compare=False)
+    loader: StatefulBatches | None = field(default=None, compare=False)
 
     def __call__(self) -> str:
         """Deprecated: returns one SHA-256 of all data, as `fingerprint()` used to."""

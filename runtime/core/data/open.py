@@ -16,6 +16,7 @@ from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.core.data.corpus.open import open_text
 from diamond.runtime.core.data.dataset import Dataset
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.python.user_data import to_dataset
 from diamond.runtime.core.data.readers.arrays import open_arrays
 from diamond.runtime.core.data.readers.digits import open_digits
 from diamond.runtime.failures import DataError
@@ -75,4 +76,5 @@ def read_examples(config: Any, options: ReadOptions) -> Dataset:
         (32, 8, 8, 1)
     """
     read = READERS.get(type(config))
-    return read(config, options) if read else config.open()  # A plugin opens itself.
+    # A plugin opens itself, and may return a loader.
+    return read(config, options) if read else to_dataset(config.open())

@@ -15,6 +15,7 @@ from diamond.runtime.assembly.loading import load_data
 from diamond.runtime.base.processes import ALONE
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.python.user_datasets import refuse_loader
 from diamond.runtime.failures import DataError, wrap_value_errors
 from diamond.runtime.federation.stages import batches
 from diamond.runtime.federation.stages.batches import DataDescription
@@ -68,6 +69,7 @@ def open_own_data(
         if len(hosted.readers) == 1:
             raise
         raise DataError(f"{error}\n{describe_readers(hosted)}") from error
+    refuse_loader(data, "a served run")
     description = batches.describe_data(scheme, data)
     try:
         batches.check_description(description)

@@ -2,9 +2,11 @@
 
 The data is hashed so that a run cannot be resumed on different data: arrays completely,
 a map-style dataset by its length and a sample, and a function by the batch of step 0.
+A loader is known by the types of its arrays, and checked when its state is restored.
 """
 
 import hashlib
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -23,9 +25,19 @@ from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import (
     CONTENTS_KEY,
     Batch,
+    Dataset,
     Fingerprint,
     select_rows,
 )
+from diamond.runtime.core.data.python.loaders.batches import (
+    LoaderBatches,
+    Share,
+    as_data_error,
+    hash_batch,
+)
+from diamond.runtime.core.data.python.loaders.cursor import Cursor
+from diamond.runtime.core.data.python.loaders.items import Items
+from diamond.runtime.core.data.python.loaders.kinds import is_batched, is_stream
 from diamond.runtime.core.data.python.user_arrays import (
     FORMS,
     Forms,
@@ -37,6 +49,7 @@ from diamond.runtime.core.data.python.user_arrays import (
 from diamond.runtime.core.data.python.user_datasets import (
     Dtypes,
     FunctionDataset,
+    Gather,
     UserDataset,
     choose_dtypes,
 )
@@ -66,7 +79,7 @@ def dataset(
     partition: Partition | None = None,
     sites: int | None = None,
 ) -> UserDataset:
-    """Creates a dataset for `diamond.run` from arrays, a dataset or a function.
+    """Creates a dataset for a run from arrays, a dataset, a loader or a function.
 
     The loss receives batches with the structure and the types of `source`. Only 64-bit
     numbers are narrowed to 32 bits, unless the scheme's precision is fp64.
@@ -81,17 +94,25 @@ def dataset(
     At most 20,000 examples or 64 MiB are checked at the start. A later example that
     fails stops the run with a checkpoint.
 
+    A loader's state is saved with each checkpoint. When the loader ends, it begins
+    another epoch. If several processes have different loaders, a global batch is made
+    of one part from each. If their first batches are equal, it is that of one loader.
+
     Args:
-        source: One of three forms. Arrays with one row per example, in any tree of
+        source: One of four forms. Arrays with one row per example, in any tree of
             dicts and tuples, or a data frame. An object with `__len__` and
             `__getitem__`, such as a list or a dataset of PyTorch, Hugging Face or
-            Grain, whose examples are stacked. Both are reshuffled every epoch. Or a
-            function `step -> batch`, which must be deterministic, so that a resumed run
-            sees the same data. Batches are read in a background thread.
-        batch: Global batch size. Required, except for a function, which decides it.
-        held_out: Arrays or a dataset to evaluate on or, unless `source` is a function,
-            the fraction of its examples to set aside.
-        seed: Shuffling seed.
+            Grain, whose examples are stacked. Both are reshuffled every epoch. A
+            loader: an iterable that has `state_dict` and `load_state_dict`, or whose
+            iterator has `get_state` and `set_state`. Or a function `step -> batch`,
+            which must be deterministic, so that a resumed run sees the same data.
+            Batches are read in a background thread.
+        batch: Global batch size. Omit it for a function, and for a loader that yields
+            batches. With it, a loader must yield single examples.
+        held_out: Arrays or a dataset to evaluate on or, unless `source` is a function
+            or a loader, the fraction of its examples to set aside. Beside a loader, it
+            may be any iterable that ends, and yields the same kind of items.
+        seed: Shuffling seed. A loader shuffles by itself.
         classes: Number of classes in `y`, or vocabulary size, for built-in models. It
             is inferred from arrays if `y` is a vector of non-negative integers.
         pad_to: A length for each array whose examples vary in their first dim, such as
@@ -149,11 +170,24 @@ def dataset(
                 "`batch`, and pass `held_out` as arrays"
             )
         return _open_function(source, other, classes, pad_to)
+    if batch is not None and (not isinstance(batch, int | np.integer) or batch < 1):
+        raise ValueError(f"`batch` must be a number of examples, not {batch!r}")
+    if batch is not None and is_batched(source):
+        warn_user(
+            f"the data yields batches already, and a step stacks {batch} of them: omit "
+            "`batch` to train on each as it is"
+        )
+    if _is_loader(source, batch):
+        if fraction or seed:
+            raise ValueError(
+                "a loader shuffles by itself and cannot be split: omit `seed`, and "
+                "pass `held_out` as arrays or as another loader"
+            )
+        return _open_loader(source, batch and int(batch), other, classes, pad_to)
     template = find_template(source, "the data")
     if batch is None:
-        raise ValueError("arrays need `batch`, the number of examples per step")
-    if not isinstance(batch, int | np.integer) or batch < 1:
-        raise ValueError(f"`batch` must be a number of examples, not {batch!r}")
+        subject = "a dataset needs" if is_map_style(source) else "arrays need"
+        raise ValueError(f"{subject} `batch`, the number of examples per step")
     columns = {} if is_map_style(source) else flatten_batch(template, source)
     forms = make_forms(template, pad_to, columns)
     rows = open_rows(source, template, forms, "the data")
@@ -200,6 +234,112 @@ def dataset(
     return UserDataset(flat, padded_template, source_dtypes, index)
 
 
+def to_dataset(data: Any) -> Dataset:
+    """Returns a dataset as it is, and makes one of a loader that yields batches."""
+    return dataset(data) if needs_wrapping(data) else data  # type: ignore[no-any-return]
+
+
+def needs_wrapping(data: Any) -> bool:
+    """Returns whether `data` is a loader that `diamond.dataset` has not been given."""
+    return not hasattr(data, "batch_at") and _is_loader(data, None)
+
+
+def _is_loader(source: Any, batch: int | None) -> bool:
+    """Returns whether `source` is read by iterating over it."""
+    # A `MapDataset` of Grain can be read in both ways. It is iterated over if it has
+    # been batched or repeated, since its order is then meant to be that of training.
+    if hasattr(source, "to_iter_dataset") and is_map_style(source):
+        return len(source) == sys.maxsize or (batch is None and is_batched(source))
+    return is_stream(source)
+
+
+def _open_loader(
+    loader: Any,
+    batch: int | None,
+    held_out: Any,
+    classes: int | None,
+    pad_to: Mapping[Any, int] | None,
+) -> UserDataset:
+    with as_data_error("the loader cannot be used"):
+        cursor = Cursor(loader)
+        if not cursor.is_in_place:
+            cursor.move_to(cursor.origin)
+        peeked = [next(cursor) for _ in range(batch or 1)]
+        items = Items.like(peeked[0], pad_to, are_batches=batch is None)
+        try:
+            first = items.convert(peeked)
+            num_rows = count_examples(first)
+        except ValueError as error:
+            advice = "" if batch else "; if it yields single examples, pass `batch`"
+            raise ValueError(f"{error}{advice}") from error
+        # This also shows that the loader takes its state back, before a run needs that.
+        cursor.move_to(cursor.origin)
+        digest = hash_batch(first)
+        is_repeatable = hash_batch(items.read_batch(num_rows, cursor)) == digest
+    if not is_repeatable:
+        warn_user(
+            "the loader yields another first batch when its state is restored, so a "
+            "resumed run will not repeat an uninterrupted one exactly: seed its "
+            "shuffling and its random transformations"
+        )
+    source_dtypes, narrowed = _narrow(first)
+    if is_stream(held_out) or _is_loader(held_out, batch):
+        with as_data_error("`held_out` cannot be used"):
+            held_out_batch = _check_held_out(items.read_held_out(held_out), narrowed)
+    else:
+        held_out_batch = _read_held_out(held_out, items.template, items.forms, narrowed)
+
+    def for_process(rank: int, gather: Gather) -> FunctionDataset:
+        # Processes whose loaders begin alike have been given the same data.
+        digests = gather(digest)
+        distinct = list(dict.fromkeys(digests))
+        share = Share(distinct.index(digests[rank]), len(distinct))
+        if batch and batch % share.total:
+            raise DataError(
+                f"`batch={batch}` cannot be divided among {share.total} loaders: "
+                f"choose a multiple of {share.total}"
+            )
+        own_rows = batch // share.total if batch else num_rows
+        size = own_rows * share.total
+        shapes = {name: (size, *array.shape[1:]) for name, array in narrowed.items()}
+        batches = LoaderBatches(
+            cursor.copy(),
+            partial(items.read_batch, own_rows),
+            own_rows,
+            item_rows=1 if batch else num_rows,
+            share=share,
+            is_repeatable=is_repeatable,
+        )
+
+        def read_batch(step: int, rows: slice) -> Batch:
+            part = batches.read(step, rows)
+            return _check_batch(lambda: part, shapes, step, len(range(size)[rows]))
+
+        # The first batch cannot identify a loader, whose seed may be in its state.
+        settings = {
+            "data.batch": size,
+            "processes with a loader": len(digests),
+            "different loaders": share.total,
+        }
+        forms = complete_forms(items.forms, first)
+        fingerprint = replace(
+            _make_fingerprint(select_rows(narrowed, slice(0)), settings, forms),
+            checksums={
+                "first batches": " ".join(distinct),
+                "held-out data": hash_batch(held_out_batch),
+            },
+            loader=batches,
+        )
+        dtypes = choose_dtypes(source_dtypes)
+        return FunctionDataset(
+            read_batch, held_out_batch, shapes, dtypes, fingerprint, None, classes
+        )
+
+    flat = for_process(0, lambda value: [value])
+    template = add_masks(items.template, items.forms)
+    return UserDataset(flat, template, source_dtypes, for_process=for_process)
+
+
 def _open_function(
     function: Callable[[int], Any],
     held_out: Any,
@@ -218,11 +358,21 @@ def _open_function(
     source_dtypes, narrowed = _narrow(first_batch)
     shapes = {name: array.shape for name, array in narrowed.items()}
 
+    # A run reads step 0 again, which shows whether the function is deterministic.
+    expected: str | None = hash_batch(first_batch)
+
     def read_batch(step: int, rows: slice) -> Batch:
-        batch = function(step)
-        return select_rows(
-            _check_batch(lambda: convert(batch), shapes, step, num_rows), rows
-        )
+        nonlocal expected
+        given = function(step)
+        batch = _check_batch(lambda: convert(given), shapes, step, num_rows)
+        if step == 0 and expected and hash_batch(batch) != expected:
+            expected = None
+            warn_user(
+                "the data's function gives two different batches for the same step, so "
+                "a resumed run will repeat or skip data: seed its random numbers by "
+                "the step, or pass a loader with state in place of reading an iterator"
+            )
+        return select_rows(batch, rows)
 
     flat = FunctionDataset(
         read_batch,

@@ -29,8 +29,10 @@ from diamond.runtime.core.data.dataset import (
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.deprecated import OldDatasetNames
+from diamond.runtime.failures import SetupError
 
 Dtypes = Mapping[str, np.dtype[Any]]
+Gather = Callable[[Any], list[Any]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
@@ -87,12 +89,16 @@ class UserDataset(OldDatasetNames):
         source_dtypes: The type that each array had, before any narrowing to 32 bits.
         to_rows: For a map-style dataset, a function that returns it as an
             `ArrayDataset`, whose rows can be dealt to sites or sampled.
+        for_process: For a loader, a function that returns `flat` as one of several
+            processes reads it. It takes the rank, and a function that gathers a value
+            from all processes.
     """
 
     flat: ArrayDataset | FunctionDataset | SiteDataset
     template: Template
     source_dtypes: Dtypes
     to_rows: Callable[[], ArrayDataset] | None = None
+    for_process: Callable[[int, Gather], FunctionDataset] | None = None
 
     @property
     def num_classes(self) -> int | None:
@@ -134,6 +140,16 @@ def choose_dtypes(dtypes: Dtypes, precision: str | None = None) -> dict[str, Any
         return jax.dtypes.canonicalize_dtype(dtype)
 
     return {name: choose(dtype) for name, dtype in dtypes.items()}
+
+
+def refuse_loader(data: Dataset, runner: str) -> None:
+    """Raises `SetupError` if the data is a loader, whose state `runner` cannot save."""
+    if data.fingerprint.loader:
+        raise SetupError(
+            f"{runner} cannot save the state of a loader: give `diamond.dataset` "
+            "arrays, a dataset with `__getitem__` or a function of the step, or use "
+            "`diamondc run` or `launch` with the mesh engine"
+        )
 
 
 def count_held_out(data: Dataset) -> int:

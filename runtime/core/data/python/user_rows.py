@@ -136,10 +136,7 @@ def find_template(source: Any, subject: str) -> Template:
         # Grain reports this length for an endless dataset.
         if len(source) == sys.maxsize:
             raise ValueError(f"{subject} is endless: leave repeating it to Diamond")
-        example = source[0]
-        if type(example) is list and not any(hasattr(x, "shape") for x in example):
-            return "x"
-        return name_leaves(example, _is_example_array)
+        return make_example_template(source[0])
     children = list_children(source)
     if children is None and not hasattr(source, "shape"):
         advice = (
@@ -156,6 +153,13 @@ def find_template(source: Any, subject: str) -> Template:
                 "and any other split as `held_out`"
             )
     return make_template(source)
+
+
+def make_example_template(example: Any) -> Template:
+    """Returns the structure that batches of such examples have."""
+    if type(example) is list and not any(hasattr(x, "shape") for x in example):
+        return "x"
+    return name_leaves(example, _is_example_array)
 
 
 def _is_example_array(node: Any) -> bool:

@@ -3,26 +3,31 @@
 The place decides which text is held out, so it is needed to open the data. That comes
 before the run's directory is locked and its checkpoints are verified. `check_place`
 therefore confirms later that the place suits the checkpoint from which the run starts.
+
+A user's loader also has a state, which is restored only once that checkpoint is known.
 """
 
 import contextlib
 from pathlib import Path
+from typing import Any
 
 from diamond.dsl.vocabulary import Chats, Scheme, Text
 from diamond.dsl.vocabulary.queries.roles import count_sites, get_partition
 from diamond.runtime.base.processes import Peers
+from diamond.runtime.base.processes.peers import fail_together, gather_results
 from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import RunDirectory, format_step_name
 from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.core.checkpoints import manifest
 from diamond.runtime.core.checkpoints.identity import Meta, read_saved_scheme
-from diamond.runtime.core.data.dataset import Fingerprint
+from diamond.runtime.core.data.dataset import Fingerprint, StatefulBatches
 from diamond.runtime.core.data.open import find_context
 from diamond.runtime.core.data.place import BatchSize, Place, parse_sizes
 from diamond.runtime.core.training.skipped_batches import SkippedBatches
-from diamond.runtime.failures import Failure, SetupError
+from diamond.runtime.failures import Failure, RunError, SetupError
 
 PLACE = "place"  # This is the key in a checkpoint's metadata.
+LOADERS = "loaders"  # Under this one, it has the state of each process's loader.
 
 
 def measure_batch(scheme: Scheme, first: int = 0) -> BatchSize:
@@ -74,6 +79,40 @@ def describe_place(place: Place, data: Fingerprint, step: int, meta: Meta) -> Me
     next_batch = SkippedBatches.from_meta(meta).batch_index(step)
     sources = data.find_places(next_batch) if data.find_places else {}
     return {"sizes": [*map(list, place.sizes)], "sources": sources}
+
+
+def describe_loaders(
+    loader: StatefulBatches, step: int, meta: Meta, peers: Peers
+) -> list[Any]:
+    """Returns each process's entry for the checkpoint of `step`.
+
+    Raises:
+        RunError: If processes that train on the same rows have read different ones.
+    """
+    next_batch = SkippedBatches.from_meta(meta).batch_index(step)
+    entries = gather_results(peers, lambda: loader.describe(next_batch))
+    first_ranks: dict[str, int] = {}
+    for rank, entry in enumerate(entries):
+        other = first_ranks.setdefault(str(entry["share"]), rank)
+        pairs = zip(entry["digests"], entries[other]["digests"], strict=False)
+        if any(own != others for own, others in pairs):
+            raise RunError(
+                f"the loaders of processes {other} and {rank} began alike, and so were "
+                f"taken for the same data, but differ after step {step:,}: give them "
+                "the same seeds, or different data from their first batch on"
+            )
+    return entries
+
+
+def resume_loader(
+    loader: StatefulBatches, step: int, saved: Meta, peers: Peers, *, may_change: bool
+) -> None:
+    """Has this process's loader go on after `step`, whose metadata is `saved`."""
+    next_batch = SkippedBatches.from_meta(saved).batch_index(step)
+    entries = saved.get(LOADERS, [])
+    with fail_together(peers):
+        own_first = [*entries[peers.rank :], *entries[: peers.rank]]
+        loader.resume(next_batch, own_first, may_restart=may_change)
 
 
 def warn_of_new_split(old: Scheme, new: Scheme, saved: Meta, note: NoteFn) -> None:

@@ -47,7 +47,12 @@ from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.core.data.place import Place
 from diamond.runtime.core.tasks.task_optimizer import describe_unread_model
 from diamond.runtime.core.training.engine import Engine
-from diamond.runtime.core.training.saving.places import PLACE, describe_place
+from diamond.runtime.core.training.saving.places import (
+    LOADERS,
+    PLACE,
+    describe_loaders,
+    describe_place,
+)
 from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.failures import Failure, PeerLostError
 
@@ -174,6 +179,8 @@ class RunStore:
         meta = self.meta | fields
         if self.place:
             meta[PLACE] = describe_place(self.place, self.fingerprint, step, meta)
+        if loader := self.fingerprint.loader:
+            meta[LOADERS] = describe_loaders(loader, step, meta, self.peers)
         finish_save = self.checkpoints.start_save(step, state, meta, self._cancelled)
 
         def finish() -> None:

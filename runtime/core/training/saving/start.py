@@ -54,6 +54,7 @@ from diamond.runtime.core.training.saving.lost_steps import (
 from diamond.runtime.core.training.saving.places import (
     check_place,
     measure_batch,
+    resume_loader,
     warn_of_new_split,
 )
 from diamond.runtime.core.training.saving.run_store import RunStore
@@ -263,6 +264,9 @@ def find_start(
     if any(CONTENTS_KEY in line.partition(": saved ")[0] for line in start.changes):
         warn_of_new_split(start.saved_scheme, start.current_scheme, saved, note)
     store.load_checksums()
+    if loader := store.fingerprint.loader:
+        may_change = schedule.may_change
+        resume_loader(loader, step or 0, saved, store.peers, may_change=may_change)
     store.peers.run_on_first(
         lambda: report_lost_steps(store, schedule.checkpoint_every)
     )

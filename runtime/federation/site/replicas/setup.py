@@ -30,6 +30,7 @@ from diamond.runtime.core.data.dataset import (
     no_log,
 )
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
+from diamond.runtime.core.data.python.user_datasets import refuse_loader
 from diamond.runtime.core.data.sites.encodings import has_scans
 from diamond.runtime.extensions.policy.daily_limit import check_run
 from diamond.runtime.extensions.policy.enforcement import limit_passes
@@ -175,7 +176,7 @@ class SiteSetup:
 
     def _open_data(self, gather: GatherResults, note: LogFn) -> Dataset:
         with wrap_value_errors():
-            return open_scheme_data(
+            data = open_scheme_data(
                 scheme=self.scheme,
                 root=self.root,
                 rank=self.site,
@@ -186,6 +187,8 @@ class SiteSetup:
                 rules=self.rules,
                 descriptions=self.descriptions,
             )
+        refuse_loader(data, "a served run")
+        return data
 
     def _preview(self) -> Preview[ReplicaSpec] | None:
         """Returns the site's data and a spec planned on it alone, if possible."""
