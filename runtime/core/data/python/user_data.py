@@ -6,6 +6,7 @@ A loader is known by the types of its arrays, and checked when its state is rest
 """
 
 import hashlib
+import re
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -38,6 +39,7 @@ from diamond.runtime.core.data.python.loaders.batches import (
 from diamond.runtime.core.data.python.loaders.cursor import Cursor
 from diamond.runtime.core.data.python.loaders.items import Items
 from diamond.runtime.core.data.python.loaders.kinds import is_batched, is_stream
+from diamond.runtime.core.data.python.loaders.states import decode_state
 from diamond.runtime.core.data.python.user_arrays import (
     FORMS,
     Forms,
@@ -236,7 +238,7 @@ def dataset(
 
 def to_dataset(data: Any) -> Dataset:
     """Returns a dataset as it is, and makes one of a loader that yields batches."""
-    return dataset(data) if needs_wrapping(data) else data  # type: ignore[no-any-return]
+    return dataset(data) if needs_wrapping(data) else data
 
 
 def needs_wrapping(data: Any) -> bool:
@@ -281,6 +283,12 @@ def _open_loader(
             "the loader yields another first batch when its state is restored, so a "
             "resumed run will not repeat an uninterrupted one exactly: seed its "
             "shuffling and its random transformations"
+        )
+    # Grain's `DataLoader` compares the `repr` of its source with the one in a state.
+    if re.search(r" object at 0x\w+>", repr(decode_state(cursor.origin.state))):
+        warn_user(
+            "the loader's state names an object by its address, so another process may "
+            "refuse it on resuming: give the loader's source and sampler a `__repr__`"
         )
     source_dtypes, narrowed = _narrow(first)
     if is_stream(held_out) or _is_loader(held_out, batch):

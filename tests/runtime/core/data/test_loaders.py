@@ -21,11 +21,13 @@ from diamond.runtime.actors import launch
 from diamond.runtime.assembly.loading import load_data
 from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.base.processes import ALONE
+from diamond.runtime.core.data.dataset import gather_locally
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.python.loaders import batches, items
 from diamond.runtime.core.data.python.loaders.states import decode_state, encode_state
 from diamond.runtime.core.training.saving.places import describe_loaders
 from diamond.runtime.failures import DataError, RunError, SetupError
+from diamond.runtime.federation.site.replicas.setup import SiteSetup
 from tests.helpers import real_loaders
 from tests.helpers.launching import environment
 
@@ -160,7 +162,7 @@ def test_datasets_of_one_iterator_begin_alike_and_do_not_disturb_each_other():
 
 def test_a_resume_that_cannot_be_exact_is_announced(monkeypatch):
     entries = save(diamond.dataset(Stream(buffer=7), batch=4), 2)
-    with pytest.warns(UserWarning, match="from batch 2 on.*its data or its random"):
+    with pytest.warns(UserWarning, match=r"from batch 2 on.*its data or its random"):
         resume(diamond.dataset(Stream(first=50), batch=4), 2, entries)
     monkeypatch.setattr(batches, "MAX_REPLAYED_EXAMPLES", 7)
     with pytest.warns(UserWarning, match="shuffle buffer, and the 8 of this epoch"):
@@ -168,10 +170,22 @@ def test_a_resume_that_cannot_be_exact_is_announced(monkeypatch):
     assert read(data, [2]) == STREAMED[14:18]
 
 
+def test_a_loader_that_fails_on_its_own_state_is_read_again(monkeypatch):
+    class Failing(Stream):
+        def load_state_dict(self, state):
+            self.start = [0][state["read"]]
+
+    entries = save(diamond.dataset(Failing(), batch=4), 2)
+    monkeypatch.setattr(batches, "MAX_REPLAYED_EXAMPLES", 7)
+    with pytest.warns(UserWarning, match=r"reading 8 examples again.*IndexError"):
+        data = resume(diamond.dataset(Failing(), batch=4), 2, entries)
+    assert read(data, range(2, 9)) == STREAMED[8:36]
+
+
 def test_a_state_that_does_not_fit_is_refused_unless_the_change_is_accepted():
     entries = save(diamond.dataset(Batches()), 2)
     data = diamond.dataset(Stream(), batch=4)
-    with pytest.raises(DataError, match="does not take the checkpoint's.*--change"):
+    with pytest.raises(DataError, match=r"does not take the checkpoint's.*--change"):
         resume(data, 2, entries)
     with pytest.warns(UserWarning, match="starts at its beginning"):
         resume(data, 2, entries, may_restart=True)
@@ -192,7 +206,7 @@ def test_held_out_data_is_arrays_or_any_iterable_that_ends(monkeypatch):
         data = diamond.dataset(Stream(), batch=4, held_out=source)
         assert data.held_out()["id"].tolist() == [0, 1, 2]
     monkeypatch.setattr(items, "MAX_HELD_OUT_ITEMS", 5)
-    with pytest.raises(ValueError, match="`held_out`.*not ended after 6 items"):
+    with pytest.raises(ValueError, match=r"`held_out`.*not ended after 6 items"):
         diamond.dataset(Stream(), batch=4, held_out=itertools.repeat({"id": 1}))
 
 
@@ -208,8 +222,8 @@ class IterableDataset(list):
 @pytest.mark.parametrize(
     ("source", "options", "words"),
     [
-        ((x for x in [1]), {}, "a generator has no state.*`StatefulDataLoader`"),
-        (IterableDataset([1]), {"batch": 1}, "IterableDataset has no state"),
+        ((x for x in [1]), {}, "`generator` has no state.*`StatefulDataLoader`"),
+        (IterableDataset([1]), {"batch": 1}, "`IterableDataset` has no state"),
         (Unstorable(), {"batch": 4}, "value of type object"),
         (Stream(), {}, "single examples, pass `batch`"),
         (Batches(count=0), {}, "it is empty"),
@@ -235,6 +249,15 @@ def test_random_numbers_outside_the_state_are_announced():
     data = diamond.dataset(lambda step: {"id": np.full(4, next(counter))})
     with pytest.warns(UserWarning, match="two different batches for the same step"):
         data.batch_at(0)
+
+
+def test_a_state_that_only_this_process_would_take_is_announced():
+    class Named(Stream):
+        def state_dict(self):
+            return {"read": self.read, "source": repr(self).encode()}
+
+    with pytest.warns(UserWarning, match="names an object by its address"):
+        diamond.dataset(Named(), batch=4)
 
 
 def test_a_batched_map_dataset_is_not_batched_again_in_silence():
@@ -263,7 +286,7 @@ def test_a_state_is_stored_as_plain_data():
     assert repr(decode_state(encode_state(state))) == repr(state)
     pointers = encode_state(np.zeros(1)).replace("<f8", "O")
     for text in pointers, '{"$": "os.system"}':
-        with pytest.raises(ValueError, match="OBJECT|unknown type"):
+        with pytest.raises(ValueError, match=r"OBJECT|unknown type"):
             decode_state(text)
 
 
@@ -304,7 +327,7 @@ def test_different_loaders_share_a_batch_and_equal_ones_each_have_it_whole():
     assert different == [((4,), STREAMED[2:4]), ((4,), shuffle(0, 50)[2:4])]
     equal = in_processes([Stream(), Stream()], read_own, batch=4)
     assert equal == [((4,), STREAMED[4:6]), ((4,), STREAMED[6:8])]
-    with pytest.raises(DataError, match="need rows 2 to 3.*yields rows 4 to 7"):
+    with pytest.raises(DataError, match=r"need rows 2 to 3.*yields rows 4 to 7"):
         in_processes([Batches(), Batches(50)], read_own)
     with pytest.raises(DataError, match="`batch=3` cannot be divided among 2"):
         in_processes([Stream(), Stream(50)], read_own, batch=3)
@@ -365,7 +388,7 @@ def test_a_rollback_reads_its_batches_again(tmp_path):
 
 def test_a_run_saves_when_its_loader_fails_and_goes_on_once_it_is_mended(tmp_path):
     broken = diamond.dataset(Stream(buffer=7, broken=STREAMED[17]), batch=4)
-    with pytest.raises(RunError, match="batch 4 .*OSError: the disk.*step 4 is kept"):
+    with pytest.raises(RunError, match=r"batch 4 .*OSError: the disk.*step 4 is kept"):
         train(tmp_path / "run", 8, broken)
     mended = train(tmp_path / "run", 8, diamond.dataset(Stream(buffer=7), batch=4))
     assert mended == train(tmp_path / "whole", 8, as_function(STREAMED))
@@ -377,14 +400,14 @@ def test_another_number_of_processes_needs_change(tmp_path):
     data = diamond.dataset(Stream(), batch=4)
     as_one_of_two = data.for_process(0, lambda digest: [digest, digest])
     with pytest.raises(
-        SetupError, match="with a loader: saved 1, now 2(?s:.*)--change"
+        SetupError, match=r"with a loader: saved 1, now 2(?s:.*)--change"
     ):
         train(out, 6, as_one_of_two)
     changed = train(out, 6, as_one_of_two, change=True)
     assert changed == train(tmp_path / "whole", 6, as_function(STREAMED))
 
 
-def test_a_plugin_may_return_a_loader_which_actors_refuse(tmp_path):
+def test_a_plugin_may_return_a_loader_which_actors_and_sites_refuse(tmp_path):
     @diamond.data
     def numbered():
         return Pairs()
@@ -403,6 +426,8 @@ def test_a_plugin_may_return_a_loader_which_actors_refuse(tmp_path):
     )
     limits = {"min_members": 1, "num_spares": 0, "max_restarts": 0}
     assert load_data(own, ReadOptions(), None, ALONE)[0].fingerprint.loader
+    with pytest.raises(SetupError, match="a served run cannot save the state"):
+        SiteSetup(own, 0, tmp_path, {}, True, print)._open_data(gather_locally, print)
     with pytest.raises(SetupError, match="actors cannot save the state of a loader"):
         launch.launch_islands(
             own, None, NoProgress(), root=tmp_path, run_dir=tmp_path / "run", **limits

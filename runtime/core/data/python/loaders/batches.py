@@ -204,24 +204,33 @@ class LoaderBatches:
 
     def _go_to(self, mark: _Mark) -> None:
         """Takes the loader to a mark, or as near to it as its state allows."""
-        position = mark.position
-        # Without digests, only reading the epoch again can show that a state is whole.
-        is_trusted = not (self._is_repeatable and position.num_items)
-        if mark.digests or is_trusted:
-            self._move(mark)
-            if self._yields_digests(mark):
-                return
+        position, failure = mark.position, None
+        if not (mark.digests or (self._is_repeatable and position.num_items)):
+            self._move(mark)  # Nothing could show that the state is incomplete.
+            return
+        try:
+            with as_data_error("the loader cannot go on from its state"):
+                self._move(mark)
+                if mark.digests and self._yields_digests(mark):
+                    return
+        except DataError as error:
+            # A shuffled stream of Hugging Face does this in the workers of torchdata.
+            failure = error
         num_examples = position.num_items * self._item_rows
-        if num_examples <= MAX_REPLAYED_EXAMPLES:
+        is_long = num_examples > MAX_REPLAYED_EXAMPLES
+        if failure and is_long:
+            warn_user(f"reading {num_examples:,} examples again, because {failure}")
+        if failure or not is_long:
             self._move(mark, replays=True)
+            # A checkpoint has no digests if its next batch could not be read.
             is_same = mark.digests or self._cursor.tell() == position
             if is_same and self._yields_digests(mark):
                 return
-        self._move(mark)
+        self._move(mark, replays=bool(failure))
         if not mark.digests:
             return
         cause = "its data or its random numbers have changed"
-        if num_examples > MAX_REPLAYED_EXAMPLES:
+        if is_long and not failure:
             cause = (
                 "its state may lack the examples in a shuffle buffer, and the "
                 f"{num_examples:,} of this epoch are too many to read again"

@@ -198,6 +198,6 @@ def _explain_missing_state(loader: Any) -> str:
             "torchdata's `StatefulDataLoader`"
         )
     return (
-        f"a {type(loader).__name__} has no state to save, so a resumed run would "
-        f"repeat its data: {advice}"
+        f"its type `{type(loader).__name__}` has no state to save, so a resumed run "
+        f"would repeat its data: {advice}"
     )

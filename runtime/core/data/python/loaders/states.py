@@ -42,7 +42,7 @@ def _to_json(value: Any) -> Any:
         return {_TYPE: "dict", "items": _to_json([[*x] for x in value.items()])}
     if isinstance(value, bytes):
         return {_TYPE: "bytes", "base64": base64.b64encode(value).decode()}
-    if isinstance(value, getattr(sys.modules.get("torch"), "Tensor", ())):
+    if (torch := sys.modules.get("torch")) and torch.is_tensor(value):
         return {_TYPE: "tensor", "array": _to_json(value.numpy())}
     if isinstance(value, np.ndarray | np.generic) and value.dtype.kind not in "OV":
         return {
