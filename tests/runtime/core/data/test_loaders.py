@@ -371,11 +371,13 @@ def as_function(numbers):
 
 
 def test_a_run_resumes_with_the_batch_after_the_last_trained_one(tmp_path):
-    expected = train(tmp_path / "whole", 14, as_function(STREAMED))
-    train(tmp_path / "parts", 7, diamond.dataset(Stream(buffer=7), batch=4))
-    data = diamond.dataset(Stream(buffer=7), batch=4)
-    assert train(tmp_path / "parts", 14, data) == expected
-    assert train(tmp_path / "again", 14, data) == expected
+    expected = train(tmp_path / "whole", 34, as_function(STREAMED))
+    train(tmp_path / "parts", 29, diamond.dataset(Stream(buffer=7), batch=4))
+    stream = Stream(buffer=7)
+    data = diamond.dataset(stream, batch=4)
+    assert train(tmp_path / "parts", 34, data) == expected
+    assert stream.num_yielded < 4 * 30  # It has not read the earlier epochs again.
+    assert train(tmp_path / "again", 34, data) == expected
 
 
 def test_a_rollback_reads_its_batches_again(tmp_path):
