@@ -18,7 +18,7 @@ from diamond.compiler.plan import MeshAxis
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.holes import REPLICAS, Hole, find_implied_holes
 from diamond.dsl.legality.training import get_batch_size
-from diamond.dsl.vocabulary import Clicks, Scheme, Transformer
+from diamond.dsl.vocabulary import Axis, Clicks, Pipeline, Scheme, Transformer
 from diamond.dsl.vocabulary.external_models.imported import Imported
 from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.queries.experts import find_own_experts
@@ -56,6 +56,8 @@ TABLE_STRATEGIES = ("rows", "rows(store = host)")
 REMATS = ("block", "products", "none")
 # Short rounds must fit a link closely, since a step more is a large share of them.
 _PERIODS = (1, 2, 3, 4, 5, 6, 8, 12, *(2**n for n in range(4, 10)))
+# These apply only as long as the size of a batch is not known.
+_MICROBATCHES = (*(2**n for n in range(1, 11)), 1)
 NUMBERS = {
     "every": _PERIODS,
     # The longest delay that a rule allows hides the most: its period, or one less.
@@ -64,8 +66,7 @@ NUMBERS = {
     "density": [f"{100 / 2**n} %" for n in range(2, 9)],
     "bits": [16, 8, 4, 2, 1],
     "stage": [3, 2, 1],
-    # These apply only if the scheme does not say how large a batch is.
-    "microbatches": [*(2**n for n in range(1, 11)), 1],
+    "microbatches": _MICROBATCHES,
 }
 # So many values are taken from a range of `vary`.
 NUM_POINTS = 9
@@ -101,8 +102,13 @@ class Decision(NamedTuple):
         return self.holes[0].kind == "strategy" and not self.holes[0].domain
 
 
-def list_decisions(holes: Sequence[Hole]) -> list[Decision]:
-    """Returns the decisions about some fillable holes."""
+def list_decisions(holes: Sequence[Hole], mesh: Sequence[Axis] = ()) -> list[Decision]:
+    """Returns the decisions about some fillable holes.
+
+    The sizes of `mesh` are offered as microbatches too, since `interleaved` needs a
+    multiple of its stages.
+    """
+    counts = [*dict.fromkeys([*_MICROBATCHES, *(axis.size for axis in mesh)])]
     groups: dict[tuple[bool, str | None, bool], list[Hole]] = {}
     for hole in holes:
         is_layout = not hole.path.startswith("replicas.")
@@ -111,7 +117,7 @@ def list_decisions(holes: Sequence[Hole]) -> list[Decision]:
         key = is_layout, hole.axis, hole.kind in ("blocks", "accumulate")
         groups.setdefault(key, []).append(hole)
     return [
-        Decision(axis, is_layout, tuple(group), _list_options(group, ()))
+        Decision(axis, is_layout, tuple(group), _list_options(group, counts))
         for (is_layout, axis, _), group in groups.items()
     ]
 
@@ -152,6 +158,10 @@ def _adapt_options(
     batch = get_batch_size(scheme) or 0
     rows = batch // math.gcd(batch, scheme.train.accumulate * math.prod(sizes))
     counts = pipelines.list_microbatches(rows)
+    if isinstance(axis.strategy, Pipeline) and axis.strategy.schedule == "interleaved":
+        # This schedule takes the microbatches in groups, with one for each stage.
+        groups = pipelines.list_microbatches(rows // axis.size) or sorted(_MICROBATCHES)
+        counts = [axis.size * count for count in groups]
     count, codec = _guess_pipeline(scheme, axis, counts)
     if not decision.is_free_strategy:
         likely = {}
@@ -160,7 +170,8 @@ def _adapt_options(
                 likely[hole.path] = codec
             elif hole.path.endswith(".microbatches") and count > 1 and not hole.domain:
                 likely[hole.path] = str(count)
-        listed = _list_options(decision.holes, counts[1:])
+        several = [x for x in counts if x > 1]
+        listed = _list_options(decision.holes, several)
         return decision._replace(options=listed, guess=likely)
     texts = list(STRATEGIES)
     texts += [EXPERT] if find_own_experts(scheme.model) else ()

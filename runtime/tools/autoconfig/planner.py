@@ -12,10 +12,12 @@ from diamond.compiler.actors.stages.timing import estimate_pipeline_time
 from diamond.compiler.cost.machine import Machine, is_bus
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.plan import iter_strategy_axes
+from diamond.dsl.check.checker import read_unchecked
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import format_seconds, join_words
 from diamond.dsl.holes import check_fillable, find_holes, load_filled, locate_hole
+from diamond.dsl.load import parse_with_overrides
 from diamond.dsl.support import check_support
 from diamond.dsl.vocabulary import NoCompression, Pipeline, Scheme
 from diamond.dsl.vocabulary.hardware import MEASURED
@@ -231,8 +233,9 @@ def measure_best(search: Search, root: Path, seeds: int, note: LogFn = no_log) -
 
 def load_any(source: Source, overrides: Sequence[str]) -> Scheme:
     """Returns the first legal scheme, to read what no hole affects."""
-    errors = []
-    for values in iter_combinations(list_decisions(find_holes(source, overrides))):
+    errors, holes = [], find_holes(source, overrides)
+    mesh = read_unchecked(parse_with_overrides(source, overrides).file)[0].mesh
+    for values in iter_combinations(list_decisions(holes, mesh)):
         try:
             return load_filled(source, overrides, values).scheme
         except SchemeError as error:

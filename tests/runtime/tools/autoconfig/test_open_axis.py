@@ -205,3 +205,17 @@ def test_expert_is_never_chosen_in_silence(monkeypatch):
     _, best, said = plan(write("layers = 1; experts = 8", batch=2, sites=2))
     assert best.values[SITE] == decisions.EXPERT
     assert "drops the tokens" in said
+
+
+@pytest.mark.parametrize(
+    ("data", "counts"),
+    [("data text { batch = 24 }", [3, 6, 12, 24]), ("", [3, 6, 12, 24, 48])],
+    ids=["batch", "no batch"],
+)
+def test_an_interleaved_pipeline_gets_multiples_of_its_stages(data, counts):
+    options = list_options(
+        f"model transformer {{ layers = 6 }}; mesh {{ site = 3 }}; {data}\nparallelism "
+        "{ pipeline(schedule = interleaved, chunks = 2, microbatches = auto) "
+        "over site }"
+    )
+    assert options[f"{SITE}.microbatches"][:5] == [str(count) for count in counts]
