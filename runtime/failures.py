@@ -10,7 +10,7 @@ import os
 import re
 import signal
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from diamond.dsl.deprecated import import_moved
 from diamond.dsl.diagnostics.wording import format_bytes
@@ -18,6 +18,7 @@ from diamond.runtime.deprecated import MOVED
 
 if TYPE_CHECKING:
     from diamond.compiler.plan import Plan
+    from diamond.dsl.vocabulary.scheme import Scheme
 
 
 # No `Error` suffix: `diamond.run` documents this name, and user code catches it.
@@ -191,40 +192,57 @@ def as_device_failure(error: BaseException) -> DeviceError | None:
 
 
 def describe_savings(
-    remat: str, may_quantize: bool, *, is_stage: bool, may_split: bool = True
+    scheme: "Scheme", *, is_stage: bool, may_split: bool = True
 ) -> str:
     """Advises on the settings by which the same model needs less of a device's memory.
 
     Args:
-        remat: The present value of that setting.
-        may_quantize: Whether to suggest a frozen base in four bits.
+        scheme: The run's scheme. What it has already, or would be refused, is left out.
         is_stage: Whether the memory is that of a stage with a host of its own.
-        may_split: Whether a stage's microbatches have more than one row.
+        may_split: Whether the rows that a device has at a time are more than one.
+
+    Returns:
+        The advice, which is empty if no setting is left.
     """
-    ways = ["`accumulate`", "`zero`", "`offload = parameters`"]
+    # Every command imports this module, and only some need the language.
+    from diamond.dsl.legality import savings
+
     if is_stage:
         ways = ["other `blocks`"]
         if may_split:
             ways.append("more `microbatches`")
         ways.append("shorter rows (`context`, or `import --length`)")
         ways.append("several devices for a stage")
-    if may_quantize:
+    else:
+        ways = savings.list_savings(scheme, may_split=may_split)
+    if savings.may_quantize_base(scheme):
         ways.append("`lora(base = nf4)` in a new run")
-    # Each of these saves more than the one before it, and is slower.
-    further = {"none": ["products", "block"], "products": ["block"]}.get(remat, [])
-    ways += [f"`remat = {value}`" for value in further]
-    return f"use {', '.join(ways)}, or more stages"
+    ways += savings.list_remat_savings(scheme)
+    ways += ["more stages"] * is_stage
+    if len(ways) > 1:
+        ways[-1] = f"or {ways[-1]}"
+    return f"use {', '.join(ways)}" if ways else ""
+
+
+class _Planned(Protocol):
+    """A session or a program."""
+
+    @property
+    def scheme(self) -> "Scheme": ...
+
+    @property
+    def plan(self) -> "Plan": ...
 
 
 @contextlib.contextmanager
 def explain_out_of_memory(
-    get_plan: "Callable[[], Plan]", *, is_stage: bool = False
+    get_run: Callable[[], _Planned], *, is_stage: bool = False
 ) -> Iterator[None]:
     """Adds a per-device memory breakdown to out-of-memory errors from the block.
 
     Args:
-        get_plan: Returns the compiler's plan, which holds the memory estimates. Only
-            called if memory runs out.
+        get_run: Returns what has the scheme and the compiler's plan, which holds the
+            memory estimates. Only called if memory runs out.
         is_stage: Whether that is the plan of one stage, which has a host of its own.
 
     Raises:
@@ -242,17 +260,14 @@ def explain_out_of_memory(
             f"out of memory: {OUT_OF_MEMORY_ADVICE}",
             "planned memory per device, excluding a step's temporary buffers:",
         ]
-        for usage in (plan := get_plan()).memory:
+        run = get_run()
+        for usage in (plan := run.plan).memory:
             lines.append(f"  {usage.name}: {format_bytes(usage.bytes)}")
-        frozen_types = {x.dtype for x in plan.tensors if not x.is_updated}
-        # A quantized kernel is an array of bytes.
-        may_quantize = bool(frozen_types) and "uint8" not in frozen_types
         may_split = plan.batch > plan.num_batch_shards * plan.accumulate
-        lines.append(
-            describe_savings(
-                plan.remat, may_quantize, is_stage=is_stage, may_split=may_split
-            )
-        )
+        if advice := describe_savings(
+            run.scheme, is_stage=is_stage, may_split=may_split
+        ):
+            lines.append(advice)
         raise _OutOfMemoryError("\n".join(lines)) from error
 
 

@@ -17,7 +17,8 @@ from typing import NamedTuple
 from diamond.dsl.check.pretrained_files import advise_download
 from diamond.dsl.check.stacked_groups import MAX_COMPARED, check_stacked_groups
 from diamond.dsl.legality.data import advise_path, find_path_problem
-from diamond.dsl.legality.finding import USE_ZERO_ADVICE, Finding, SchemePath
+from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.legality.fixes import use_zero
 from diamond.dsl.legality.layers import find_layer_problem
 from diamond.dsl.legality.parallelism.pipeline import check_depth
 from diamond.dsl.legality.parallelism.pipeline_module import (
@@ -105,7 +106,8 @@ def check_rows(scheme: Scheme) -> Iterator[Finding]:
     for axis, _ in iter_strategies(scheme, Rows):
         message = "`rows` cannot split the tables of a PyTorch model"
         path = ("parallelism", axis.name)
-        yield Finding("D123", message, path, help=USE_ZERO_ADVICE, is_unbuilt=True)
+        advice = use_zero(scheme, [axis.name]).text
+        yield Finding("D123", message, path, help=advice, is_unbuilt=True)
 
 
 def check_has_blocks(scheme: Scheme, name: str, is_imported: bool) -> Iterator[Finding]:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -25,11 +26,15 @@ def check_sizes(scheme: Scheme) -> Iterator[Finding]:
             labels=((("model", "width"), f"{model.width} channels"),),
         )
     if model.boundary.every >= model.layers:
+        smaller = fixes.list_divisors(model.layers)[:-1]
         yield Finding(
             "D158",
             f"`every = {model.boundary.every}` puts no `bottleneck` between the blocks "
             f"of a model with `layers = {model.layers}`",
             (*_PATH, "every"),
-            help="make `every` smaller than `layers`, or remove `boundary`",
+            fixes=(
+                *fixes.write_nearest((*_PATH, "every"), model.layers // 2, smaller),
+                fixes.remove(_PATH),
+            ),
             labels=((("model", "layers"), format_count(model.layers, "block")),),
         )

@@ -22,10 +22,25 @@ from diamond.dsl.vocabulary.scheme import Axis
 SchemePath: TypeAlias = tuple[str, ...]
 # A secondary location of a finding, with the caption to show there.
 PathLabel: TypeAlias = tuple[SchemePath, str]
+# A finding's code, and all the places that it points at.
+FindingKey: TypeAlias = tuple[str, tuple[SchemePath, ...]]
 USE_ZERO_ADVICE = "use `zero`, which shards the parameters of any model"
 RUN_LENGTH_LABEL: PathLabel = (("train", "steps"), "the run's length")
 # The clauses of a `replicas` block.
 CLAUSES = ("centralization", "consistency", "compression")
+
+
+@record
+class Fix:
+    """A change to a scheme that may remove a finding. `fixes.py` makes these.
+
+    Attributes:
+        text: The advice to make the change.
+        edits: The places that change, each with its new value.
+    """
+
+    text: str
+    edits: tuple[tuple[SchemePath, object], ...]
 
 
 @record
@@ -44,6 +59,8 @@ class Finding:
         severity: Errors stop compilation, whereas warnings do not.
         is_unbuilt: Whether the combination has a meaning, and only lacks support. Then
             `help` names the nearest one that works.
+        fixes: Ways out, the best one first. `rules.advise` replaces `help` by those
+            that bring no other error.
     """
 
     code: str
@@ -55,6 +72,7 @@ class Finding:
     depends_on: tuple[SchemePath, ...] = ()
     severity: Literal["error", "warning"] = "error"
     is_unbuilt: bool = False
+    fixes: tuple[Fix, ...] = ()
 
     @staticmethod
     def at(path: SchemePath, problem: Diagnostic) -> "Finding":
@@ -67,6 +85,11 @@ class Finding:
             help=problem.help,
             severity=problem.severity,
         )
+
+    @property
+    def key(self) -> FindingKey:
+        """What tells a finding from others, even after a fix has changed its words."""
+        return self.code, (self.path, *(path for path, _ in self.labels))
 
     @property
     def title(self) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 
-from diamond.dsl.legality.finding import Finding, SchemePath, format_names
+from diamond.dsl.legality.finding import Finding, Fix, SchemePath, format_names
 from diamond.dsl.legality.timeline import iter_phases
 from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.queries.groups import (
@@ -60,6 +60,9 @@ def check_group_optimizers(
         is_moved = path[:2] == ("train", "optimizer")
         return (*GROUPS, str(index), *path[1:]) if is_moved else path
 
+    def move_fix(fix: Fix, index: int) -> Fix:
+        return Fix(fix.text, tuple((move(path, index), x) for path, x in fix.edits))
+
     for index, group in enumerate(scheme.train.groups):
         if group.optimizer is None:
             continue
@@ -68,7 +71,9 @@ def check_group_optimizers(
             labels = tuple((move(path, index), text) for path, text in finding.labels)
             moved = replace(finding, path=move(finding.path, index), labels=labels)
             if moved != finding:
-                yield moved
+                yield replace(
+                    moved, fixes=tuple(move_fix(x, index) for x in moved.fixes)
+                )
 
 
 def check_group_paths(train: Train, paths: Sequence[str]) -> Iterator[Finding]:

@@ -14,7 +14,8 @@ from itertools import product
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import did_you_mean, format_count, join_words
-from diamond.dsl.legality.finding import CLAUSES, Finding, SchemePath
+from diamond.dsl.legality import fixes
+from diamond.dsl.legality.finding import CLAUSES, Finding, Fix, SchemePath
 from diamond.dsl.legality.timeline import (
     iter_strategies_once,
     list_clause_phases,
@@ -34,7 +35,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     may_share_axis,
 )
 from diamond.dsl.vocabulary.registry import FAMILIES, term_name
-from diamond.dsl.vocabulary.scheme import LINK_FIELDS, Scheme
+from diamond.dsl.vocabulary.scheme import LINK_FIELDS, Axis, Parallel, Replicas, Scheme
 
 _MEMBERS = {Ensemble: "members of an ensemble", Population: "members of a population"}
 
@@ -132,21 +133,24 @@ def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
 
 def check_repeated_strategies(scheme: Scheme) -> Iterator[Finding]:
     """Checks that no strategy but `zero` is used over two axes."""
-    first_axes: dict[str, str] = {}
+    first_axes: dict[str, Axis] = {}
     for axis, strategy in iter_strategies(scheme, object):
         if isinstance(strategy, Zero):
             continue
         name = term_name(strategy)
-        first_axis = first_axes.setdefault(name, axis.name)
-        if first_axis != axis.name:
+        first = first_axes.setdefault(name, axis)
+        if first != axis:
+            merge = fixes.combine(
+                fixes.remove_axes(scheme, [axis.name]),
+                fixes.write(("mesh", first.name), first.size * axis.size),
+            )
             yield Finding(
                 "D090",
-                f"`{name}` is used over two axes, `{first_axis}` and `{axis.name}`",
+                f"`{name}` is used over two axes, `{first.name}` and `{axis.name}`",
                 ("parallelism", axis.name),
                 expected=f"`{name}` over one axis",
-                help="merge the two axes in `mesh`, or use a different strategy for "
-                "one of them",
-                labels=((("parallelism", first_axis), "first used here"),),
+                fixes=(merge, *fixes.replace_strategy(scheme, axis.name)),
+                labels=((("parallelism", first.name), "first used here"),),
                 is_unbuilt=True,
             )
 
@@ -157,7 +161,6 @@ def check_zero_settings(scheme: Scheme) -> Iterator[Finding]:
     for axis, zero in clauses[1:]:
         first_axis, first = clauses[0]
         if zero != first and axis != first_axis:
-            names = ", ".join(each.name for each in list_zero_axes(scheme))
             first_path = locate_strategy(scheme, first_axis.name, first)
             yield Finding(
                 "D090",
@@ -165,9 +168,19 @@ def check_zero_settings(scheme: Scheme) -> Iterator[Finding]:
                 f"`{axis.name}`",
                 locate_strategy(scheme, axis.name, zero),
                 expected="the same settings over all axes of `zero`",
-                help=f"join the statements: `{format_term(first)} over {names}`",
+                fixes=tuple(_join_zeros(scheme, x) for x in (first, zero, Zero())),
                 labels=((first_path, "first used here"),),
             )
+
+
+def _join_zeros(scheme: Scheme, zero: Zero) -> Fix:
+    names = ", ".join(axis.name for axis in list_zero_axes(scheme))
+    clauses = tuple(
+        Parallel(zero, clause.axis) if isinstance(clause.strategy, Zero) else clause
+        for clause in scheme.parallelism
+    )
+    text = f"join the statements: `{format_term(zero)} over {names}`"
+    return Fix(text, ((("parallelism",), clauses),))
 
 
 def check_unused_axes(scheme: Scheme) -> Iterator[Finding]:
@@ -180,13 +193,18 @@ def check_unused_axes(scheme: Scheme) -> Iterator[Finding]:
         return
     for axis in scheme.mesh:
         if axis.size > 1 and axis.name not in used_axes:
+            text = f"add `replicas over {axis.name} {{ }}`"
+            replicas = fixes.assign_axes(text, scheme, [], Replicas(axis.name))
+            others = (
+                fixes.use_zero(scheme, [axis.name]),
+                fixes.remove_axes(scheme, [axis.name]),
+            )
             yield Finding(
                 "D042",
                 f"axis `{axis.name}` of size {axis.size} has no role",
                 ("mesh", axis.name),
                 expected="a role for every axis larger than 1",
-                help=f"add `replicas over {axis.name} {{ }}`, or a strategy over it in "
-                "`parallelism`",
+                fixes=(replicas, *others),
                 depends_on=(("replicas", axis.name), ("parallelism", axis.name)),
             )
 

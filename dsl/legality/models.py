@@ -5,15 +5,15 @@ They work from the declared hyperparameters and never build the model. `scheme.m
 rules that need it are skipped.
 """
 
+import math
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import (
     Finding,
     PathLabel,
-    format_near_multiples,
     join_term_names,
-    suggest_multiple,
     warn_no_effect,
 )
 from diamond.dsl.vocabulary.data import _IGNORED, Chats, Digits, Images, Table, Text
@@ -160,11 +160,17 @@ def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
     labels = ((("model", "heads"), f"{num_heads} heads"),)
     head_dim = model.head_dim or width // num_heads
     breaks_rope = model.positions == "rope" and head_dim % 2 == 1
+    # Another width must also suit the pairs of RoPE, and the shards of `tensor`.
+    step = num_heads * (2 if model.positions == "rope" else 1)
+    sizes = (axis.size for axis, _ in iter_strategies(scheme, Tensor))
+    step = math.lcm(step, *sizes)
+    path = ("model", "width")
     # Blame `head_dim` if it is explicit, and `width` if `head_dim` is derived from it.
     if model.head_dim is None and width % num_heads:
         message = f"`width = {width}` cannot be split into {num_heads} equal heads"
-        expected = suggest_multiple(width, num_heads)
-        yield Finding("D052", message, ("model", "width"), expected, labels=labels)
+        expected = f"a multiple of {num_heads}"
+        ways = fixes.write_multiple(path, width, step)
+        yield Finding("D052", message, path, expected, labels=labels, fixes=ways)
     elif breaks_rope and model.head_dim:
         yield Finding(
             "D052",
@@ -177,8 +183,9 @@ def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
             "D052",
             f"`width = {width}` over {num_heads} heads gives {head_dim} per head, but "
             "`positions = rope` rotates pairs",
-            ("model", "width"),
-            expected=suggest_multiple(width, 2 * num_heads),
+            path,
+            expected=f"a multiple of {2 * num_heads}",
+            fixes=fixes.write_multiple(path, width, step),
             labels=labels,
         )
     # Grouped-query attention needs the same number of query heads per key/value head.
@@ -189,8 +196,14 @@ def check_head_sizes(scheme: Scheme) -> Iterator[Finding]:
             "heads evenly",
             ("model", "kv_heads"),
             expected=f"a number that divides {num_heads}",
-            help="change `kv_heads`, or `heads` to a multiple of it, such as "
-            f"{format_near_multiples(num_heads, model.kv_heads)}",
+            fixes=(
+                *fixes.write_nearest(
+                    ("model", "kv_heads"),
+                    model.kv_heads,
+                    fixes.list_divisors(num_heads),
+                ),
+                *fixes.write_multiple(("model", "heads"), num_heads, model.kv_heads),
+            ),
             labels=labels,
         )
 
@@ -224,7 +237,7 @@ def check_remat(scheme: Scheme) -> Iterator[Finding]:
             f"`remat = {remat}` does not recompute the layers of `{term_name(model)}`",
             ("train", "remat"),
             expected="`none`",
-            help="remove it, and save memory with `accumulate`, or use a `transformer`",
+            help="remove it, and save memory with `accumulate`",
             labels=((("model",), "the model"),),
             is_unbuilt=True,
         )
@@ -241,7 +254,7 @@ def check_train_mode_layers(scheme: Scheme) -> Iterator[Finding]:
             "which splits the channels across devices",
             ("model", "norm"),
             expected="no `norm`, or another strategy",
-            help=f"use `zero` over `{axis.name}`, which supports any model",
+            fixes=fixes.replace_strategy(scheme, axis.name),
             labels=((("parallelism", axis.name), "the strategy"),),
             is_unbuilt=True,
         )

@@ -12,7 +12,8 @@ to add only a share of the noise.
 import math
 from collections.abc import Iterator
 
-from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.legality import fixes
+from diamond.dsl.legality.finding import Finding, Fix, SchemePath
 from diamond.dsl.legality.timeline import (
     iter_own_codecs,
     iter_phases,
@@ -36,8 +37,8 @@ from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Scheme
 
 # A conflict has the path of the offending setting, its name with the reason, and
-# advice.
-Conflict = tuple[SchemePath, str, str]
+# advice or fixes.
+Conflict = tuple[SchemePath, str, str | tuple[Fix, ...]]
 _STRATEGY_REASONS: dict[type, str] = {
     Expert: "examples compete for the experts, so one affects the others",
     Rows: "the rows that a step touches show its examples",
@@ -64,7 +65,8 @@ def report_privacy_conflict(conflict: Conflict, *, is_unbuilt: bool) -> Finding:
         "D210",
         f"`privacy` cannot be combined with {reason}",
         path,
-        help=advice,
+        help=advice if isinstance(advice, str) else None,
+        fixes=() if isinstance(advice, str) else advice,
         labels=((("train", "privacy"), "the promise"),),
         is_unbuilt=is_unbuilt,
     )
@@ -123,7 +125,11 @@ def _iter_leaks(scheme: Scheme) -> Iterator[Conflict]:
     for clause in scheme.parallelism:
         if why := _STRATEGY_REASONS.get(type(clause.strategy)):
             reason = f"`{term_name(clause.strategy)}`: {why}"
-            yield ("parallelism", clause.axis), reason, "use `zero` or `replicas`"
+            yield (
+                ("parallelism", clause.axis),
+                reason,
+                fixes.replace_strategy(scheme, clause.axis),
+            )
 
 
 def _iter_unbuilt(scheme: Scheme) -> Iterator[Conflict]:
@@ -131,7 +137,11 @@ def _iter_unbuilt(scheme: Scheme) -> Iterator[Conflict]:
     for clause in scheme.parallelism:
         if not isinstance(clause.strategy, (Zero, *_STRATEGY_REASONS)):
             reason = f"`{term_name(clause.strategy)}`: {why}"
-            yield ("parallelism", clause.axis), reason, "use `zero`"
+            yield (
+                ("parallelism", clause.axis),
+                reason,
+                fixes.replace_strategy(scheme, clause.axis),
+            )
     if scheme.train.skip_spikes is not None:
         reason = "`skip_spikes`: the norm of a private gradient is mostly its noise"
         yield ("train", "skip_spikes"), reason, "remove it"

@@ -6,10 +6,13 @@ with each other. They run whenever a scheme is loaded from text or passed in fro
 Python, and they do not import JAX.
 
 A rule is a generator that takes a scheme and yields a `Finding` for each violation. To
-add one, list it in `GENERAL_RULES` or `COMBINATION_RULES`.
+add one, list it in `GENERAL_RULES` or `COMBINATION_RULES`. If its advice could lead to
+another error, it proposes `fixes`, which are tried here before any is printed.
 """
 
-from collections.abc import Callable, Iterator
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
 from diamond.dsl.legality import (
@@ -47,7 +50,8 @@ from diamond.dsl.legality.exchanges import (
     sparse_updates,
     streaming,
 )
-from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.legality.finding import Finding, FindingKey, Fix, SchemePath
+from diamond.dsl.legality.fixes import apply_fix, breaks_weights, combine
 from diamond.dsl.legality.parallelism import (
     dims,
     ensemble,
@@ -252,6 +256,14 @@ OPTIMIZER_RULES: tuple[Rule, ...] = (
     offload.check_offload,
 )
 
+# A fix may bring these errors. Any change of the mesh changes what must divide the
+# batch, and another `batch` always mends that.
+_BATCH_CODES = ("D044", "D104")
+# The most fixes that a finding prints.
+_MAX_FIXES = 2
+# Fixes are tried for only so many findings, since each try checks the whole scheme.
+_MAX_ADVISED = 20
+
 
 def check_legality(scheme: Scheme) -> tuple[Finding, ...]:
     """Runs all legality rules and returns their errors and warnings, in rule order.
@@ -267,6 +279,65 @@ def check_legality(scheme: Scheme) -> tuple[Finding, ...]:
 
 def iter_findings(scheme: Scheme) -> Iterator[Finding]:
     """Lazy version of `check_legality`, for callers that may stop early."""
+    return advise(scheme, _iter_violations(scheme))
+
+
+def advise(scheme: Scheme, findings: Iterable[Finding]) -> Iterator[Finding]:
+    """Yields the findings of rules, with the fixes that work as their `help`."""
+    errors, num_advised = None, 0
+    for finding in findings:
+        if not finding.fixes:
+            yield finding
+            continue
+        texts = []
+        if (num_advised := num_advised + 1) <= _MAX_ADVISED:
+            errors = errors or count_errors(scheme)
+            texts = _select_fixes(scheme, finding, errors)
+            if not texts:
+                pairs = tuple(_iter_fix_pairs(scheme, finding, errors))
+                texts = _select_fixes(scheme, replace(finding, fixes=pairs), errors)
+        separator = "; or " if any(", " in text for text in texts) else ", or "
+        advice = separator.join(texts) or finding.help or finding.fixes[0].text
+        yield replace(finding, help=advice, fixes=())
+
+
+def count_errors(scheme: Scheme) -> Counter[FindingKey]:
+    """Counts a scheme's errors by code and place, without trying any fix."""
+    findings = _iter_violations(scheme)
+    return Counter(x.key for x in findings if x.severity == "error")
+
+
+def _select_fixes(
+    scheme: Scheme, finding: Finding, errors: Counter[FindingKey]
+) -> list[str]:
+    """Returns the words of the first fixes that remove an error and bring no other."""
+    key = finding.key
+    texts: dict[str, str] = {}
+    for fix in finding.fixes:
+        # Of the fixes that differ only in a value, one is enough.
+        kind = re.sub(r"[(=][^`]*", "", fix.text)
+        if kind in texts or breaks_weights(scheme, fix):
+            continue
+        left = count_errors(apply_fix(scheme, fix))
+        if left[key] < errors[key] and all(x in _BATCH_CODES for x, _ in left - errors):
+            texts[kind] = fix.text
+            if len(texts) == _MAX_FIXES:
+                break
+    return list(texts.values())
+
+
+def _iter_fix_pairs(
+    scheme: Scheme, finding: Finding, errors: Counter[FindingKey]
+) -> Iterator[Fix]:
+    """Yields each fix of a finding with each fix of an error that it brings."""
+    for fix in finding.fixes:
+        for other in _iter_violations(apply_fix(scheme, fix)):
+            if other.key not in errors:
+                yield from (combine(fix, second) for second in other.fixes)
+
+
+def _iter_violations(scheme: Scheme) -> Iterator[Finding]:
+    """Yields the findings of all rules, with their fixes untried."""
     yield from sums.check_other_models(scheme)
     yield from pretrained.check_imported_folder(scheme)
     yield from data.check_chats(scheme)
@@ -294,7 +365,7 @@ def iter_findings(scheme: Scheme) -> Iterator[Finding]:
         yield from ensemble.select_student_findings(
             scheme.distill,
             student_findings=iter_findings(student_of(scheme)),
-            ensemble_findings=iter_findings(replace(scheme, distill=None)),
+            ensemble_findings=_iter_violations(replace(scheme, distill=None)),
         )
 
 

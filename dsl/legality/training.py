@@ -8,6 +8,7 @@ method for the values that replicas exchange.
 import math
 from collections.abc import Iterator
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.exchanges.compression import get_feedback
 from diamond.dsl.legality.exchanges.onebit import ADAM_OPTIMIZERS
 from diamond.dsl.legality.finding import (
@@ -25,15 +26,17 @@ from diamond.dsl.legality.timeline import (
     iter_stretches,
     list_optimizing_servers,
 )
-from diamond.dsl.vocabulary.compression import Dgc, OneBit, TileTopK
+from diamond.dsl.vocabulary.centralization import AllReduce
+from diamond.dsl.vocabulary.compression import Dgc, Int8, OneBit, Sign, TileTopK
 from diamond.dsl.vocabulary.consistency import Local, Nesterov
 from diamond.dsl.vocabulary.data import Digits, Images, Table
 from diamond.dsl.vocabulary.optax.check_call import check_call
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS, find_signature
 from diamond.dsl.vocabulary.optax.traits import NOT_ELEMENTWISE, WITHOUT_MOMENTUM
-from diamond.dsl.vocabulary.parallelism import DataParallel
+from diamond.dsl.vocabulary.parallelism import DataParallel, Pipeline
 from diamond.dsl.vocabulary.phases import DataLength, Percent, Tokens
 from diamond.dsl.vocabulary.plugins import PluginData
+from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.registry import COMPRESSION, term_name
 from diamond.dsl.vocabulary.scheme import Axis, Scheme, list_data_lengths
 from diamond.dsl.vocabulary.training import Call
@@ -155,16 +158,27 @@ def check_batch_size(scheme: Scheme) -> Iterator[Finding]:
         if num_microbatches > 1:
             labels.append((("train", "accumulate"), "microbatches"))
             factors.append(f"accumulate {num_microbatches}")
+        # A batch that only suits these shards may not suit a pipeline.
+        num_parts = count_microbatches(scheme)
+        expected = suggest_multiple(batch_size, divisor * num_parts)
+        if num_parts > 1:
+            expected += f", since each shard has {num_parts} microbatches"
         yield Finding(
             "D044",
             f"a batch of {batch_size} cannot be split into {divisor} equal shards "
             f"({' x '.join(factors)})",
             ("data", "batch"),
-            expected=suggest_multiple(batch_size, divisor),
+            expected=expected,
             labels=tuple(labels),
             # An axis whose strategy is `auto`, or invalid, may not split the batch.
             depends_on=(("mesh",), *(("parallelism", x.name) for x in batch_axes)),
         )
+
+
+def count_microbatches(scheme: Scheme) -> int:
+    """Returns into how many parts a pipeline splits its batch, or 1 without one."""
+    pipelines = iter_active_strategies(scheme, Pipeline)
+    return math.lcm(*(pipeline.microbatches for _, pipeline in pipelines))
 
 
 def list_batch_axes(scheme: Scheme) -> list[Axis]:
@@ -234,7 +248,7 @@ def check_gradient_clip(scheme: Scheme) -> Iterator[Finding]:
 def _check_gradient_norm(scheme: Scheme, name: str) -> Iterator[Finding]:
     for phase, _ in iter_phases(scheme, OneBit):
         reason = "it exchanges Adam's momentum, not gradients"
-        yield _report_norm_conflict(name, phase, reason, alternative="sign")
+        yield _report_norm_conflict(name, phase, reason, Sign())
     for stretch in iter_stretches(scheme, *CLAUSES):
         codec = stretch.compression.term
         # A sparse codec accumulates unsent gradients in its error-feedback residual.
@@ -248,19 +262,18 @@ def _check_gradient_norm(scheme: Scheme, name: str) -> Iterator[Finding]:
                 "it sends the accumulated gradients of many steps at once, which "
                 f"{'clipping' if name == 'clip' else 'skipping'} would mostly discard"
             )
-            yield _report_norm_conflict(name, stretch.compression, reason, "int8")
+            yield _report_norm_conflict(name, stretch.compression, reason, Int8())
 
 
 def _report_norm_conflict(
-    name: str, phase: ClausePhase, reason: str, alternative: str
+    name: str, phase: ClausePhase, reason: str, alternative: Sign | Int8
 ) -> Finding:
     return Finding(
         "D140",
         f"`{name}` cannot be combined with `{phase.name}` over `{phase.axis}`: "
         f"{reason}",
         ("train", name),
-        expected=f"`{alternative}` over `{phase.axis}`",
-        help=f"remove `{name}`, or use `{alternative}`",
+        fixes=(fixes.remove(("train", name)), fixes.write(phase.path, alternative)),
         labels=(phase.label,),
     )
 
@@ -284,7 +297,10 @@ def check_server_optimizer(scheme: Scheme) -> Iterator[Finding]:
             f"but {reason}",
             ("train", "optimizer"),
             expected="an elementwise optimizer, such as `adamw`",
-            help="use another optimizer, or `allreduce`",
+            fixes=(
+                fixes.use_optimizer(("train", "optimizer"), "adamw"),
+                fixes.write(phase.path, AllReduce()),
+            ),
             labels=((phase.path, f"`{phase.axis}` has a server here"),),
             is_unbuilt=True,
         )

@@ -150,14 +150,14 @@ def run_member(
     )
     profiler.subdirectory = f"member-{os.getpid()}"
     if not isinstance(job, StageJob):
-        with explain_out_of_memory(lambda: session.plan):
+        with explain_out_of_memory(lambda: session):
             compile_member(job, devices, profiler)(job, watch(link))
         return
     host = stages.ask_for_host(link)
     check_pretrained(session, run_dir, job.list_unread(host))
     profiler.subdirectory = job.hosted.label(host).replace(" ", "-")
     program = job.make_program(devices, host % len(job.parts))
-    with explain_out_of_memory(lambda: program.island.program.plan, is_stage=True):
+    with explain_out_of_memory(lambda: program.island.program, is_stage=True):
         stages.warm_up_stage(job, program)
         inbox = ReadAheadLink(link)
         duties = partial(SharedStageDuties, job, program)

@@ -147,7 +147,7 @@ def run_session(
         # which sends bytes that the policy has not counted.
         pauses=None if policies else pauses,
     )
-    explain_memory = failures.explain_out_of_memory(lambda: session.plan)
+    explain_memory = failures.explain_out_of_memory(lambda: session)
     steps, stop = scheme.train.steps, scheme.train.stop
     with fail_together(peers):
         if scheme.train.privacy or any(x.ledger.parent == out for x in limits):

@@ -207,21 +207,28 @@ def describe_fits(
         num_sharing = math.prod(axis.size for axis in scheme.mesh[1:])
         machine = replace(machine, memory=machine.memory // num_sharing)
     if not isinstance(scheme.device, tuple):
-        return describe_fit(scheme.accelerator or machine, num_bytes, method, is_whole)
+        return describe_fit(
+            scheme.accelerator or machine, num_bytes, method, is_whole, scheme
+        )
     lines = []
     for device in dict.fromkeys(scheme.device):
         sites = [str(site) for site, x in enumerate(scheme.device) if x == device]
-        fit = describe_fit(device, num_bytes, method, is_whole)
+        fit = describe_fit(device, num_bytes, method, is_whole, scheme)
         lines += f"site{'s' * (len(sites) > 1)} {', '.join(sites)}: {fit}".splitlines()
     return "\n".join(dict.fromkeys(lines))  # The same advice is given only once.
 
 
 def describe_fit(
-    name: Device | Machine, num_bytes: int, method: str, is_whole: bool = True
+    name: Device | Machine,
+    num_bytes: int,
+    method: str,
+    is_whole: bool = True,
+    scheme: Scheme | None = None,
 ) -> str:
     """Says whether so many bytes fit on a device, and how they were determined.
 
-    Unless the figure `is_whole`, it lacks the activations.
+    Unless the figure `is_whole`, it lacks the activations. If memory is short, the text
+    names the settings that `scheme` could still have.
 
     Example:
         >>> describe_fit("v5e", 20 * 2**30, "estimated").splitlines()[0]
@@ -245,8 +252,9 @@ def describe_fit(
     if is_close:
         lines.append(f"  {describe_risk(platform, is_compiled)}")
     if is_close or num_bytes > usable:
-        savings = describe_savings("none", may_quantize=True, is_stage=False)
-        lines += [f"  {savings}", f"  or else {OUT_OF_MEMORY_ADVICE}"]
+        savings = describe_savings(scheme or Scheme("plain"), is_stage=False)
+        lines += [f"  {savings}"] * bool(savings)
+        lines.append(f"  {'or else ' * bool(savings)}{OUT_OF_MEMORY_ADVICE}")
     if device and device.platform == "gpu":
         share = read_gpu_share()
         if usable < num_bytes <= device.memory:

@@ -12,7 +12,8 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from diamond.dsl.legality.finding import Finding, SchemePath, join_term_names
+from diamond.dsl.legality import fixes
+from diamond.dsl.legality.finding import Finding, Fix, SchemePath, join_term_names
 from diamond.dsl.legality.timeline import (
     get_axis_size,
     iter_nested_stretches,
@@ -92,19 +93,20 @@ def check_supported_rules(scheme: Scheme) -> Iterator[Finding]:
             continue  # `own_rules.py` gives the reason against another `reduce`.
         if not isinstance(consistency.term, restriction.allowed):
             path = (*centralization.path, *restriction.subpath)
-            advice = f"change either setting: `allreduce` supports `{consistency.name}`"
+            fix = fixes.write(centralization.path, AllReduce())
             if isinstance(centralization.term, ParameterServer):
-                advice = (
-                    "use `allreduce`, which computes the same as a server that "
-                    "averages the replicas; `diamondc serve` sends it through one"
+                remark = (
+                    "which computes the same as a server that averages the replicas "
+                    "(`diamondc serve` sends it through one)"
                 )
+                fix = Fix(f"{fix.text}, {remark}", fix.edits)
             yield Finding(
                 "D054",
                 f"`{consistency.name}` over `{stretch.axis}` cannot be combined with "
                 f"`{restriction.setting}`: {restriction.reason}",
                 consistency.path,
                 expected=join_term_names(CONSISTENCY, restriction.allowed),
-                help=advice,
+                fixes=(fix, fixes.write(consistency.path, Synchronous())),
                 labels=((path, f"`{restriction.setting}` here"),),
             )
 
@@ -124,7 +126,10 @@ def check_local_under_gossip(scheme: Scheme) -> Iterator[Finding]:
                     "which gossip does not compute",
                     (*local.path, argument),
                     expected=f"no `{argument}`",
-                    help="remove it, or use `allreduce`",
+                    fixes=(
+                        fixes.remove((*local.path, argument), value),
+                        fixes.write(gossip.path, AllReduce()),
+                    ),
                     labels=(gossip.label,),
                     is_unbuilt=True,
                 )
@@ -240,9 +245,11 @@ def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
             if getattr(term, argument, None) != value:
                 continue
             if value != "pairs":
-                expected = f"a power of two, such as {2 ** size.bit_length()} members"
+                larger = 2 ** size.bit_length()
+                expected = f"a power of two, such as {larger} members"
             elif size % 2:
-                expected = f"an even number, such as {size + 1} members"
+                larger = size + 1
+                expected = f"an even number, such as {larger} members"
             else:
                 continue
             yield Finding(
@@ -251,7 +258,12 @@ def check_member_counts(scheme: Scheme) -> Iterator[Finding]:
                 f"members: {reason}",
                 (*phase.path, argument),
                 expected=expected,
-                help=f"change the size of `{phase.axis}`, or use another `{argument}`",
+                fixes=(
+                    fixes.write(("mesh", phase.axis), larger),
+                    fixes.remove(
+                        (*phase.path, argument), getattr(type(term), argument)
+                    ),
+                ),
                 labels=((("mesh", phase.axis), f"{size} members"),),
             )
 
@@ -294,7 +306,10 @@ def check_axes_outside_servers(scheme: Scheme) -> Iterator[Finding]:
                 "immediately",
                 outer.consistency.path,
                 expected=f"`{outer.axis}` to exchange parameters, as `local` does",
-                help="swap the two axes in `mesh`, or use `allreduce` on the inner "
-                "axis",
+                fixes=(
+                    fixes.move_axes(scheme, [inner.axis], outer.axis),
+                    fixes.write(server.path, AllReduce()),
+                    fixes.use_replicas(scheme, [inner.axis]),
+                ),
                 labels=((server.path, f"`{inner.axis}` has a server here"),),
             )

@@ -9,20 +9,24 @@ which adds the previous compression error to the next message.
 
 from collections.abc import Iterator
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.exchanges.centralization import Restriction
 from diamond.dsl.legality.finding import (
     Finding,
+    Fix,
     join_term_names,
     label_size,
     warn_no_effect,
 )
 from diamond.dsl.legality.timeline import iter_stretches, iter_zero_codecs
-from diamond.dsl.vocabulary.base.arguments import find_field
+from diamond.dsl.vocabulary.base.arguments import Term, find_field
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip, ParameterServer
 from diamond.dsl.vocabulary.compression import (
     Dgc,
+    Int8,
     NoCompression,
     OneBit,
+    Qsgd,
     RandomK,
     Sign,
     Ternary,
@@ -65,11 +69,12 @@ def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
         is_gossip = isinstance(centralization.term, Gossip)
         if not isinstance(codec.term, restriction.allowed):
             expected = join_term_names(COMPRESSION, restriction.allowed)
-            advice = "change either setting"
+            others: list[Term] = [Int8()]
             if _is_majority_vote(centralization.term):
                 expected = "`compression = sign(feedback = false)`"
+                others = [Sign(feedback=False)]
             if is_gossip:
-                advice = "use `qsgd`, which is unbiased, or `int8(feedback = false)`"
+                others = [Qsgd(), Int8(feedback=False)]
             setting_path = (*centralization.path, *restriction.subpath)
             yield Finding(
                 "D055",
@@ -77,7 +82,10 @@ def check_supported_codecs(scheme: Scheme) -> Iterator[Finding]:
                 f"`{restriction.setting}`: {restriction.reason}",
                 codec.path,
                 expected=expected,
-                help=f"{advice}: plain `allreduce` supports `{codec.name}`",
+                fixes=(
+                    *(fixes.write(codec.path, x) for x in (*others, NoCompression())),
+                    fixes.write(centralization.path, AllReduce()),
+                ),
                 labels=((setting_path, f"`{restriction.setting}` here"),),
                 is_unbuilt=restriction.is_unbuilt,
             )
@@ -175,7 +183,10 @@ def check_gradient_codecs(scheme: Scheme) -> Iterator[Finding]:
             f"`{consistency.name}`: {reason}",
             codec.path,
             expected=expected,
-            help=f"use `sign` or another codec that supports `{consistency.name}`",
+            fixes=(
+                *(fixes.write(codec.path, x) for x in (Sign(), NoCompression())),
+                fixes.write(consistency.path, Synchronous()),
+            ),
             labels=(consistency.label,),
         )
 
@@ -247,7 +258,7 @@ def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
                     f"summed uncompressed over `{axis.name}`, which `zero` shares",
                     codec.path,
                     expected="an axis larger than 1 that has only `zero`",
-                    help="remove `compression`, or give `zero` such an axis as well",
+                    fixes=(fixes.reset_zero(scheme, "compression"),),
                     labels=((("parallelism", axis.name), "the other strategy"),),
                     depends_on=(("mesh",), ("parallelism",)),
                 )
@@ -261,13 +272,18 @@ def check_zero_codecs(scheme: Scheme) -> Iterator[Finding]:
             f"{_explain_zero_conflict(codec.term)}",
             codec.path,
             expected=join_term_names(COMPRESSION, BLOCKWISE_CODECS),
-            help="use one of these, which encode each block of values separately, or "
-            f"`{codec.name}` over a replica axis",
+            fixes=(_use_zero_int8(scheme), fixes.reset_zero(scheme, "compression")),
             labels=(
                 (("parallelism", axis.name), "gradients are scattered over this axis"),
             ),
             is_unbuilt=True,
         )
+
+
+def _use_zero_int8(scheme: Scheme) -> Fix:
+    edits = fixes.reset_zero(scheme, "compression").edits
+    text = "give `zero` a codec that encodes each block separately, such as `int8`"
+    return Fix(text, tuple((path, Int8()) for path, _ in edits))
 
 
 def check_unused_zero_codecs(scheme: Scheme) -> Iterator[Finding]:

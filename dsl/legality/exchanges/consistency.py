@@ -10,6 +10,7 @@ A *stretch* is a step range in which an axis's settings are constant.
 
 from collections.abc import Iterator
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import (
     RUN_LENGTH_LABEL,
     Finding,
@@ -23,7 +24,7 @@ from diamond.dsl.legality.timeline import (
     iter_phases,
     iter_stretches,
 )
-from diamond.dsl.vocabulary.consistency import Local
+from diamond.dsl.vocabulary.consistency import Local, Synchronous
 from diamond.dsl.vocabulary.queries.traits import is_streaming
 from diamond.dsl.vocabulary.scheme import Scheme
 
@@ -45,19 +46,19 @@ def check_nested_periods(scheme: Scheme) -> Iterator[Finding]:
         if outer.period % inner.period:
             outer_text, outer_path = _describe_period(outer)
             inner_text, inner_path = _describe_period(inner)
-            advice = (
-                f"replicas over `{inner.axis}` must be equal whenever `{outer.axis}` "
-                "exchanges"
-            )
+            ways = fixes.write_multiple(outer_path, outer.period, inner.period)
             if not outer.has_explicit_period:
-                rule = f"local(every = {inner.period})"
-                advice += f": write `consistency = {rule}` over `{outer.axis}`"
+                ways = (fixes.write(outer.consistency.path, Local(inner.period)),)
             yield Finding(
                 "D046",
                 f"{outer_text} is not a multiple of {inner_text}, the inner axis",
                 outer_path,
                 expected=suggest_multiple(outer.period, inner.period),
-                help=advice,
+                fixes=(
+                    *ways,
+                    fixes.write(inner.consistency.path, Synchronous()),
+                    fixes.use_replicas(scheme, [inner.axis]),
+                ),
                 labels=((inner_path, "the inner period"),),
             )
         elif start_distance % inner.period:
@@ -98,7 +99,10 @@ def check_averaged_states(scheme: Scheme) -> Iterator[Finding]:
                     f"before each of its exchanges",
                     (*outer.consistency.path, "state"),
                     expected="`state = keep`, or `state = average` over both axes",
-                    help=f"change `state` over `{outer.axis}` or over `{inner.axis}`",
+                    fixes=(
+                        fixes.write((*outer.consistency.path, "state"), "keep"),
+                        fixes.write((*inner.consistency.path, "state"), "average"),
+                    ),
                     labels=(((*inner.consistency.path, "state"), "reset here"),),
                 )
 

@@ -8,10 +8,20 @@ optimizer and to the history of the run.
 from collections.abc import Iterator
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.legality.finding import Finding, SchemePath
+from diamond.dsl.legality import fixes
+from diamond.dsl.legality.finding import Finding, Fix, SchemePath
 from diamond.dsl.legality.timeline import ClausePhase, iter_phases
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary.compression import Dgc, OneBit, RandomK, TileTopK, TopK
+from diamond.dsl.vocabulary.compression import (
+    Dgc,
+    Int8,
+    NoCompression,
+    OneBit,
+    RandomK,
+    Sign,
+    TileTopK,
+    TopK,
+)
 from diamond.dsl.vocabulary.consistency import Local
 from diamond.dsl.vocabulary.optax.signatures import find_signature
 from diamond.dsl.vocabulary.plugins import PluginCodec
@@ -48,7 +58,10 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 "variance",
                 ("train", "optimizer"),
                 expected=join_words(ADAM_OPTIMIZERS),
-                help="use one of these optimizers, or `sign` for compression",
+                fixes=(
+                    fixes.use_optimizer(("train", "optimizer"), "adam"),
+                    *_replace_onebit(codec),
+                ),
                 labels=(codec.label,),
             )
             continue
@@ -64,6 +77,10 @@ def check_onebit_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 labels=(codec.label,),
                 is_unbuilt=name != "nesterov",
             )
+
+
+def _replace_onebit(codec: ClausePhase) -> Iterator[Fix]:
+    return (fixes.write(codec.path, other) for other in (Sign(), NoCompression()))
 
 
 def check_phases_before_onebit(scheme: Scheme) -> Iterator[Finding]:
@@ -96,7 +113,7 @@ def check_frozen_moment(scheme: Scheme) -> Iterator[Finding]:
                     codec,
                     (*phase.path, "state"),
                     reason=f"`state = reset` over `{phase.axis}` resets it to zero",
-                    alternative="`state = keep` or `state = average`",
+                    fix=fixes.write((*phase.path, "state"), "keep"),
                 )
         # Sparsification before the freeze can leave an element with no gradient at all.
         sparse_codecs = (TopK, TileTopK, RandomK, Dgc, PluginCodec)
@@ -109,12 +126,12 @@ def check_frozen_moment(scheme: Scheme) -> Iterator[Finding]:
                     phase.path,
                     reason=f"`{phase.name}` over `{phase.axis}` {drops} values, "
                     "which can leave zeros in it",
-                    alternative="a codec that sends every value, such as `int8`",
+                    fix=fixes.write(phase.path, Int8()),
                 )
 
 
 def _report_zero_moment(
-    codec: ClausePhase, path: SchemePath, reason: str, alternative: str
+    codec: ClausePhase, path: SchemePath, reason: str, fix: Fix
 ) -> Finding:
     """Returns the error for the setting at `path`, which conflicts with `codec`."""
     return Finding(
@@ -122,7 +139,6 @@ def _report_zero_moment(
         f"`onebit` over `{codec.axis}` freezes Adam's second moment and divides by it, "
         f"but {reason}",
         path,
-        expected=alternative,
-        help=f"use {alternative}, or `sign` instead of `onebit`",
+        fixes=(fix, *_replace_onebit(codec)),
         labels=(codec.label,),
     )

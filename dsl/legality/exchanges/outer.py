@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_strategies_once
 from diamond.dsl.legality.training import MIN_STEPS_AFTER, find_stage_ends
@@ -35,7 +36,10 @@ def check_outer_calls(scheme: Scheme) -> Iterator[Finding]:
                     f"`{axis.name}`: each device updates its own shards, but {reason}",
                     path,
                     expected="an elementwise optimizer, such as `adam`",
-                    help="use another optimizer, or replicas instead of shards",
+                    fixes=(
+                        fixes.use_optimizer(path, "adam"),
+                        *fixes.replace_strategy(scheme, axis.name, strategy),
+                    ),
                     labels=((place, f"`{name}` here"),),
                     is_unbuilt=True,
                 )

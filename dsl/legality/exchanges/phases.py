@@ -8,6 +8,7 @@ rules here enforce that gradient averaging and phase changes start from equal re
 from collections.abc import Iterator
 from itertools import product
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import RUN_LENGTH_LABEL, Finding
 from diamond.dsl.legality.timeline import (
     ClausePhase,
@@ -17,7 +18,7 @@ from diamond.dsl.legality.timeline import (
     list_block_phases,
 )
 from diamond.dsl.vocabulary.centralization import Gossip, ParameterServer
-from diamond.dsl.vocabulary.consistency import Local, StaleSynchronous
+from diamond.dsl.vocabulary.consistency import Local, StaleSynchronous, Synchronous
 from diamond.dsl.vocabulary.queries.traits import (
     DIVERGING_RULES,
     GRADIENT_RULES,
@@ -47,7 +48,11 @@ def check_axis_nesting(scheme: Scheme) -> Iterator[Finding]:
                 expected=f"`{outer.axis}` to exchange parameters wherever "
                 f"`{inner.axis}` is loose: the average gradient of diverged replicas "
                 f"is meaningless",
-                help=f"swap the two axes in `mesh`, or make `{inner.axis}` synchronous",
+                fixes=(
+                    fixes.move_axes(scheme, [inner.axis], outer.axis),
+                    fixes.write(inner.consistency.path, Synchronous()),
+                    fixes.use_replicas(scheme, [inner.axis]),
+                ),
                 labels=(inner.label,),
             )
 
@@ -96,8 +101,7 @@ def check_single_stale_axis(scheme: Scheme) -> Iterator[Finding]:
             f"`{inner.axis}` is `{inner.name}`, and `{outer.axis}` is `{outer.name}`",
             inner.path,
             expected="at most one axis that is `asynchronous` or `hogwild`",
-            help="only one axis can determine a replica's staleness; make one of them "
-            "`synchronous` or `pipelined`",
+            fixes=tuple(fixes.write(x.path, Synchronous()) for x in (inner, outer)),
             labels=((outer.path, f"`{outer.axis}` uses stale parameters here"),),
         )
 

@@ -8,11 +8,12 @@ exactly equal.
 
 from collections.abc import Iterator
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.arguments import compute_max_delay
 from diamond.dsl.legality.finding import RUN_LENGTH_LABEL, Finding
 from diamond.dsl.legality.timeline import ClausePhase, iter_phases, iter_stretches
 from diamond.dsl.vocabulary.compression import NoCompression, RandomK, TileTopK
-from diamond.dsl.vocabulary.consistency import Local
+from diamond.dsl.vocabulary.consistency import Local, Synchronous
 from diamond.dsl.vocabulary.phases import Auto
 from diamond.dsl.vocabulary.queries.traits import (
     STREAMING_ARGUMENTS,
@@ -148,8 +149,11 @@ def check_streaming_conflicts(scheme: Scheme) -> Iterator[Finding]:
                 f"`{loose.algorithm.name}`, needs equal replicas at its exchanges",
                 streaming_path,
                 expected="no other loose axis",
-                help=f"remove {STREAMING_ARGUMENTS}, or make `{loose.axis}` "
-                "synchronous",
+                fixes=(
+                    fixes.remove(streaming_path, getattr(Local, argument)),
+                    fixes.write(loose.consistency.path, Synchronous()),
+                    fixes.use_replicas(scheme, [loose.axis]),
+                ),
                 labels=(loose.label,),
                 is_unbuilt=True,
             )

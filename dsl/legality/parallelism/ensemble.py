@@ -8,6 +8,7 @@ single *student* model on these predictions.
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import Finding, PathLabel, SchemePath
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, has_numeric_targets
 from diamond.dsl.vocabulary.models import Transformer
@@ -36,8 +37,10 @@ def check_axes_outside_ensembles(scheme: Scheme) -> Iterator[Finding]:
                 f"members are independent models, which `{outer}` would combine",
                 ("parallelism", axis.name),
                 expected=f"`{axis.name}` as the first axis of `mesh`",
-                help=f"put `{axis.name}` first in `mesh`, so that each member gets a "
-                "separate submesh",
+                fixes=(
+                    fixes.move_axes(scheme, [axis.name], outer),
+                    *fixes.replace_strategy(scheme, axis.name),
+                ),
                 labels=((("mesh", outer), "the outermost axis"),),
                 depends_on=(("mesh",),),
             )

@@ -8,6 +8,7 @@ accepts at most `ceil(capacity * top_k * T / experts)`.
 import math
 from collections.abc import Container, Iterator
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import (
     Finding,
     SchemePath,
@@ -47,7 +48,13 @@ def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
                     "devices",
                     (*path, "experts"),
                     expected=suggest_multiple(moe.experts, axis.size),
-                    help=f"change `experts`, or the size of `{axis.name}`",
+                    fixes=(
+                        *fixes.write_multiple(
+                            (*path, "experts"), moe.experts, axis.size
+                        ),
+                        *fixes.resize(axis, fixes.list_divisors(moe.experts)),
+                        *fixes.replace_strategy(scheme, axis.name),
+                    ),
                     labels=(label_size(axis),),
                 )
         if moe.top_k > moe.experts:
@@ -57,7 +64,10 @@ def check_expert_count(scheme: Scheme) -> Iterator[Finding]:
                 f"there are only {moe.experts}",
                 (*path, "top_k"),
                 expected=f"at most {moe.experts}",
-                help="change `top_k` or `experts`",
+                fixes=(
+                    fixes.write((*path, "top_k"), moe.experts),
+                    fixes.write((*path, "experts"), moe.top_k),
+                ),
                 labels=(((*path, "experts"), f"{moe.experts} experts"),),
             )
 

@@ -7,6 +7,7 @@ joined on a `key` column.
 
 from collections.abc import Iterator
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import Finding, label_size
 from diamond.dsl.legality.models import DIGITS_SIDE
 from diamond.dsl.vocabulary.data import Digits, Table
@@ -98,7 +99,7 @@ def check_strategy_conflicts(scheme: Scheme) -> Iterator[Finding]:
                 "`transformer`",
                 ("parallelism", axis.name),
                 expected="`features` with `zero`, `tensor` and replicas",
-                help=f"use `zero` or replicas over `{token_axis.name}`",
+                fixes=fixes.replace_strategy(scheme, token_axis.name),
                 labels=((("parallelism", token_axis.name), f"`{name}` here"),),
                 is_unbuilt=True,
             )
@@ -120,7 +121,9 @@ def check_column_count(scheme: Scheme) -> Iterator[Finding]:
                 f"is not a multiple of {axis.size}",
                 ("parallelism", axis.name),
                 expected=f"a size of `{axis.name}` that divides {DIGITS_SIDE}",
-                help=f"change the size of `{axis.name}`, or give some of its devices "
-                "to a replica axis",
+                fixes=(
+                    *fixes.resize(axis, fixes.list_divisors(DIGITS_SIDE)),
+                    *fixes.replace_strategy(scheme, axis.name),
+                ),
                 labels=(label_size(axis), (("data",), "8 x 8 images")),
             )

@@ -9,24 +9,31 @@ These rules need only the scheme. `pipeline_module` checks a user-defined module
 import itertools
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import (
     Finding,
+    Fix,
     PathLabel,
     SchemePath,
     label_size,
     suggest_multiple,
     warn_no_effect,
 )
-from diamond.dsl.legality.training import get_batch_size, list_batch_axes
+from diamond.dsl.legality.training import (
+    count_microbatches,
+    get_batch_size,
+    list_batch_axes,
+)
 from diamond.dsl.vocabulary.compression import Cast, Int8, NoCompression
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline, Sequence
 from diamond.dsl.vocabulary.plugins import PluginCodec
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.queries.stages import count_chunk_blocks, find_listed_bits
-from diamond.dsl.vocabulary.scheme import Axis, Scheme
+from diamond.dsl.vocabulary.scheme import Axis, Parallel, Scheme
 
 _USE_ONE_CHUNK = "remove `schedule` and `chunks`"
 
@@ -38,9 +45,40 @@ def check_block_count(scheme: Scheme) -> Iterator[Finding]:
         return
     label: PathLabel = (("model", "layers"), format_count(model.layers, "block"))
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
-        yield from check_depth(
-            axis, pipeline, model.layers, "`layers` of the model", label
-        )
+        setting = "`layers` of the model"
+        for finding in check_depth(axis, pipeline, model.layers, setting, label):
+            ways = _list_cut_fixes(scheme, axis, pipeline)
+            yield replace(finding, fixes=ways)
+
+
+def _use_one_chunk(axis: Axis) -> Fix:
+    path = ("parallelism", axis.name)
+    edits = ((*path, "schedule"), Pipeline.schedule), ((*path, "chunks"), 1)
+    return Fix(f"{_USE_ONE_CHUNK} over `{axis.name}`", edits)
+
+
+def _list_cut_fixes(scheme: Scheme, axis: Axis, pipeline: Pipeline) -> tuple[Fix, ...]:
+    """Returns the ways out if the stages cannot share the blocks as they are told."""
+    path = ("parallelism", axis.name)
+    ways = [fixes.remove((*path, "blocks"), ())] if pipeline.blocks else []
+    if isinstance(model := scheme.model, Transformer):
+        every = model.boundary.every if model.boundary else 1
+        num_segments = -(-model.layers // every)
+        num_chunks = axis.size * pipeline.chunks
+        if pipeline.chunks > 1:
+            even = num_segments // axis.size
+            counts = [
+                x for x in (max(pipeline.blocks, default=0), even + 1, even) if x > 1
+            ]
+            ways += [fixes.write((*path, "chunks"), count) for count in counts]
+            ways.append(_use_one_chunk(axis))
+        if every > 1 and num_chunks <= model.layers:
+            shorter = model.layers // num_chunks
+            ways.append(fixes.write(("model", "boundary", "every"), shorter))
+        depth = sum(pipeline.blocks) or num_chunks * every
+        ways.append(fixes.write(("model", "layers"), depth))
+        ways += fixes.resize(axis, [len(pipeline.blocks) or num_segments])
+    return (*ways, *fixes.replace_strategy(scheme, axis.name))
 
 
 def check_depth(
@@ -105,7 +143,7 @@ def check_listed_blocks(scheme: Scheme) -> Iterator[Finding]:
                 "`blocks` leaves a stage in the middle with nothing to compute",
                 path,
                 expected="0 only for the first or the last stage",
-                help="give that stage a block, or use fewer stages",
+                fixes=_list_cut_fixes(scheme, axis, pipeline),
             )
         elif pipeline.blocks and len(pipeline.blocks) != axis.size:
             yield Finding(
@@ -114,7 +152,7 @@ def check_listed_blocks(scheme: Scheme) -> Iterator[Finding]:
                 f"pipeline has {axis.size} stages",
                 path,
                 expected="one number for each stage",
-                help="change `blocks`, or remove it for the most even cut",
+                fixes=_list_cut_fixes(scheme, axis, pipeline),
                 labels=(label_size(axis, "stages"),),
             )
 
@@ -159,9 +197,9 @@ def check_narrow_cuts(scheme: Scheme) -> Iterator[Finding]:
         num_chunks = axis.size * pipeline.chunks
         strategy = f"`pipeline over {axis.name}`"
         if pipeline.blocks:
-            cuts = itertools.accumulate(
-                count_chunk_blocks(scheme, pipeline.blocks)[:-1]
-            )
+            # An illegal scheme may have a second pipeline.
+            alone = replace(scheme, parallelism=(Parallel(pipeline, axis.name),))
+            cuts = itertools.accumulate(count_chunk_blocks(alone, pipeline.blocks)[:-1])
             # There is no bottleneck before the first block, or after the last one.
             wide = (x for x in cuts if x % every or x in (0, model.layers))
             if (cut := next(wide, None)) is not None:
@@ -177,23 +215,16 @@ def check_narrow_cuts(scheme: Scheme) -> Iterator[Finding]:
                     "where it has no `bottleneck`",
                     ("parallelism", axis.name, "blocks"),
                     expected=expected,
-                    help="change `blocks`, or remove it for the most even cut",
+                    fixes=_list_cut_fixes(scheme, axis, pipeline),
                     labels=((every_path, "the blocks of a segment"),),
                 )
         elif num_segments < num_chunks and axis.size <= model.layers:
-            if num_segments >= axis.size:
-                advice = _suggest_chunks(num_segments // axis.size)
-            else:
-                advice = f"use at most {num_segments} stages"
-                advice += f" and {_USE_ONE_CHUNK}" * (pipeline.chunks > 1)
-            if num_chunks <= model.layers:
-                advice = f"write `every = {model.layers // num_chunks}`, or {advice}"
             yield Finding(
                 "D159",
                 f"{strategy} cuts the model {num_chunks - 1} times, but it has only "
                 f"{format_count(num_segments - 1, 'bottleneck')}",
                 every_path,
-                help=advice,
+                fixes=_list_cut_fixes(scheme, axis, pipeline),
                 labels=(label_size(axis, "stages"),),
             )
 
@@ -205,48 +236,72 @@ def check_interleaving(scheme: Scheme) -> Iterator[Finding]:
     """
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         path = ("parallelism", axis.name, "chunks")
+        schedule = ("parallelism", axis.name, "schedule")
         message = (
             f"`chunks = {pipeline.chunks}` cannot be combined with "
             f"`schedule = {pipeline.schedule}`"
         )
         if pipeline.schedule == "interleaved" and pipeline.chunks == 1:
             message += ", which needs several chunks"
-            advice = "use `schedule = one_f_one_b`"
-            yield Finding("D102", message, path, "`chunks` of 2 or more", advice)
+            ways = fixes.write(path, 2), fixes.write(schedule, Pipeline.schedule)
+            yield Finding("D102", message, path, "`chunks` of 2 or more", fixes=ways)
         elif pipeline.schedule != "interleaved" and pipeline.chunks > 1:
-            advice = "use `schedule = interleaved`, or remove `chunks`"
-            yield Finding("D102", message, path, "`chunks = 1`", advice)
+            ways = fixes.write(schedule, "interleaved"), fixes.remove(path, 1)
+            yield Finding("D102", message, path, "`chunks = 1`", fixes=ways)
         if pipeline.schedule == "interleaved" and pipeline.microbatches % axis.size:
+            path, count = (
+                ("parallelism", axis.name, "microbatches"),
+                pipeline.microbatches,
+            )
+            # Counts that also divide the batch come first.
+            divisors = fixes.list_divisors(_count_local_examples(scheme) or 1)
+            fitting = (x for x in divisors if x % axis.size == 0)
             yield Finding(
                 "D103",
                 f"`interleaved` processes {axis.size} microbatches at a time, but "
                 f"{pipeline.microbatches} is not a multiple of {axis.size}",
-                ("parallelism", axis.name, "microbatches"),
-                expected=suggest_multiple(pipeline.microbatches, axis.size),
-                help="change `microbatches`, or use `schedule = one_f_one_b`",
+                path,
+                expected=suggest_multiple(count, axis.size),
+                fixes=(
+                    *fixes.write_nearest(path, count, fitting),
+                    *fixes.write_multiple(path, count, axis.size),
+                    _use_one_chunk(axis),
+                ),
                 labels=(label_size(axis, "stages"),),
             )
 
 
-def check_microbatch_size(scheme: Scheme) -> Iterator[Finding]:
-    """Requires the local batch of one accumulation step to split into microbatches."""
+def _count_local_examples(scheme: Scheme) -> int | None:
+    """Returns how many examples a pipeline processes at once, if that is known."""
     batch_size = get_batch_size(scheme)
     num_shards = math.prod(axis.size for axis in list_batch_axes(scheme))
     divisor = num_shards * scheme.train.accumulate
     # The compiler checks user-supplied data, and `check_batch_size` an uneven split.
-    if batch_size is None or batch_size % divisor:
+    return None if batch_size is None or batch_size % divisor else batch_size // divisor
+
+
+def check_microbatch_size(scheme: Scheme) -> Iterator[Finding]:
+    """Requires the local batch of one accumulation step to split into microbatches."""
+    batch_size, local_size = get_batch_size(scheme), _count_local_examples(scheme)
+    if batch_size is None or local_size is None:
         return
-    local_size = batch_size // divisor
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         if local_size % pipeline.microbatches:
+            path = ("parallelism", axis.name, "microbatches")
+            group = axis.size if pipeline.schedule == "interleaved" else 1
+            counts = (x for x in fixes.list_divisors(local_size) if x % group == 0)
+            step = batch_size // local_size * count_microbatches(scheme)
             yield Finding(
                 "D104",
                 f"a pipeline processes {local_size} of {batch_size} examples at "
                 f"once, which cannot be split into {pipeline.microbatches} equal "
                 "microbatches",
-                ("parallelism", axis.name, "microbatches"),
+                path,
                 expected=f"a number that divides {local_size}",
-                help="change `microbatches`, or `batch` of the data",
+                fixes=(
+                    *fixes.write_nearest(path, pipeline.microbatches, counts),
+                    *fixes.write_multiple(("data", "batch"), batch_size, step),
+                ),
                 labels=((("data", "batch"), "the batch"),),
                 depends_on=(("parallelism",),),
             )
@@ -256,19 +311,22 @@ def check_ring_attention(scheme: Scheme) -> Iterator[Finding]:
     """Rejects ring attention, which cannot run inside a stage."""
     # The stages of any other model take neither method.
     is_built_in = isinstance(scheme.model, Transformer)
-    alternative = "`method = all_to_all`" if is_built_in else "`zero` or replicas"
     for axis, _ in iter_active_strategies(scheme, Pipeline):
         for sequence_axis, sequence in iter_active_strategies(scheme, Sequence):
             # Stages run different branches at each tick, but XLA's collective-permute
             # waits for the devices of all stages.
             if sequence.method == "ring":
+                path = ("parallelism", sequence_axis.name)
+                ways = fixes.replace_strategy(scheme, sequence_axis.name)
+                if is_built_in:
+                    ways = (fixes.write((*path, "method"), "all_to_all"), *ways)
                 yield report_stage_conflict(
                     axis,
-                    ("parallelism", sequence_axis.name),
+                    path,
                     "`sequence(method = ring)`",
                     "the ring's collective-permute waits for all stages, which run "
                     "different code",
-                    alternative,
+                    *ways,
                 )
 
 
@@ -282,14 +340,16 @@ def check_remat(scheme: Scheme) -> Iterator[Finding]:
                 "with `zero_bubble`, a stage keeps activations until it computes the "
                 "gradient of its weights"
             )
-            alternative = "`remat = none`, or `schedule = one_f_one_b`"
-            yield report_stage_conflict(axis, path, setting, reason, alternative)
+            schedule = ("parallelism", axis.name, "schedule")
+            ways = fixes.write(path, "none"), fixes.write(schedule, Pipeline.schedule)
+            yield report_stage_conflict(axis, path, setting, reason, *ways)
         elif remat == "offload":
             reason = (
                 "a stage keeps its inputs in buffers on its device, and recomputes "
                 "blocks during the backward pass"
             )
-            yield report_stage_conflict(axis, path, setting, reason, "`remat = block`")
+            ways = fixes.write(path, "block"), fixes.write(path, "none")
+            yield report_stage_conflict(axis, path, setting, reason, *ways)
 
 
 def check_unused_codec_settings(scheme: Scheme) -> Iterator[Finding]:
@@ -314,15 +374,20 @@ def check_unused_codec_settings(scheme: Scheme) -> Iterator[Finding]:
 
 
 def report_stage_conflict(
-    axis: Axis, path: SchemePath, setting: str, reason: str, alternative: str
+    axis: Axis, path: SchemePath, setting: str, reason: str, *ways: Fix | str
 ) -> Finding:
-    """Returns the error about a setting that does not work inside the stages."""
+    """Returns the error about a setting that does not work inside the stages.
+
+    Each of `ways` is a fix, or only the name of what to use instead.
+    """
+    names = " or ".join(way for way in ways if isinstance(way, str))
     return Finding(
         "D105",
         f"{setting} cannot be combined with `pipeline over {axis.name}`: {reason}",
         path,
-        expected=alternative,
-        help=f"use {alternative}",
+        expected=names or None,
+        help=f"use {names}" if names else None,
+        fixes=tuple(way for way in ways if isinstance(way, Fix)),
         labels=((("parallelism", axis.name), "the pipeline"),),
         is_unbuilt=True,
     )

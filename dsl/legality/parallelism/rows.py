@@ -8,8 +8,10 @@ that, and `check_rows` refuses the settings that do not work with such a table.
 from collections.abc import Iterator
 from itertools import product
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import (
     Finding,
+    Fix,
     SchemePath,
     label_size,
     suggest_multiple,
@@ -76,12 +78,12 @@ def check_rows(scheme: Scheme) -> Iterator[Finding]:
     """Rejects the settings that tables by rows do not work with."""
     for axis, rows in iter_strategies(scheme, Rows):
         here: SchemePath = ("parallelism", axis.name)
-        for path, subject, reason, advice in _iter_conflicts(scheme, axis.name, rows):
+        for path, subject, reason, ways in _iter_conflicts(scheme, axis.name, rows):
             yield Finding(
                 "D127",
                 f"{subject} cannot be combined with `rows over {axis.name}`: {reason}",
                 path,
-                help=advice,
+                fixes=(*ways, *fixes.replace_strategy(scheme, axis.name)),
                 labels=((here, "`rows` here"),),
                 is_unbuilt=True,
             )
@@ -98,8 +100,8 @@ def check_rows(scheme: Scheme) -> Iterator[Finding]:
 
 def _iter_conflicts(
     scheme: Scheme, axis: str, rows: Rows
-) -> Iterator[tuple[SchemePath, str, str, str]]:
-    """Yields the path and the name of each setting, the reason and the way out."""
+) -> Iterator[tuple[SchemePath, str, str, tuple[Fix, ...]]]:
+    """Yields the path and the name of each setting, the reason and the ways out."""
     train, optimizer = scheme.train, scheme.train.optimizer
     whole: dict[SchemePath, str] = {}  # What needs the tables on the devices.
     for block in scheme.replicas:
@@ -107,29 +109,36 @@ def _iter_conflicts(
     for other, strategy, path in iter_strategies_once(scheme, object):
         name = f"`{term_name(strategy)} over {other.name}`"
         if isinstance(strategy, Zero) and strategy.compression != NoCompression():
-            yield path, name, "its codec needs whole gradients", "remove `compression`"
+            yield (
+                path,
+                name,
+                "its codec needs whole gradients",
+                (fixes.reset_zero(scheme, "compression"),),
+            )
         elif isinstance(strategy, Zero | Tensor | SeparateModels):
             whole[path] = name
         elif not isinstance(strategy, Rows):
             reason = "rows are routed only for whole examples and all layers"
-            yield path, name, reason, f"use `zero`, or give its devices to `{axis}`"
+            yield path, name, reason, fixes.replace_strategy(scheme, other.name)
     for name in ("average", "pretrained"):
         if getattr(train, name) is not None:
             whole["train", name] = f"`{name}`"
     for place, name in whole.items() if rows.store == "host" else ():
-        yield place, name, "`store = host` keeps tables off devices", "remove `store`"
+        fix = fixes.remove(("parallelism", axis, "store"), Rows.store)
+        yield place, name, "`store = host` keeps tables off devices", (fix,)
     given = dict(optimizer.arguments)
     argument = next(filter(given.get, _SPARSE.get(optimizer.name, ())), None)
     moves_all = optimizer.name not in _SPARSE or argument
     # Otherwise only the built model and optimizer tell; see `check_row_updates`.
     is_known = not (train.groups or train.adapt or is_own_optimizer(optimizer.name))
     if moves_all and is_known and find_row_exchanges(scheme) is not None:
+        path = ("train", "optimizer")
         yield (
-            ("train", "optimizer"),
+            path,
             f"`{argument or optimizer.name}`",
             "a step updates only the rows of its batch, which would make it another "
             "optimizer",
-            OPTIMIZER_ADVICE,
+            (Fix(OPTIMIZER_ADVICE, fixes.use_optimizer(path, "adagrad").edits),),
         )
 
 

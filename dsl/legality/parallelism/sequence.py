@@ -7,6 +7,7 @@ tokens to heads and back (`method = all_to_all`).
 
 from collections.abc import Iterator
 
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import Finding, label_size, suggest_multiple
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.models import Transformer
@@ -33,7 +34,7 @@ def check_token_data(scheme: Scheme) -> Iterator[Finding]:
             "has none",
             ("parallelism", axis.name),
             expected="model `transformer`, and token data such as `text`",
-            help=f"use `zero` or replicas over `{axis.name}`, which split the batch",
+            fixes=fixes.replace_strategy(scheme, axis.name),
             labels=(((block,), f"no tokens in this {block}"),),
         )
 
@@ -60,7 +61,13 @@ def check_token_count(scheme: Scheme) -> Iterator[Finding]:
                 f"{per_device} of {axis.size} devices",
                 ("parallelism", axis.name),
                 expected=suggest_multiple(model.context, num_chunks),
-                help=f"change `context` of the model, or the size of `{axis.name}`",
+                fixes=(
+                    *fixes.write_multiple(
+                        ("model", "context"), model.context, num_chunks
+                    ),
+                    *fixes.resize(axis, fixes.list_divisors(model.context)),
+                    *fixes.replace_strategy(scheme, axis.name),
+                ),
                 labels=(
                     (("model", "context"), f"{model.context} tokens"),
                     label_size(axis),
@@ -80,7 +87,10 @@ def check_window(scheme: Scheme) -> Iterator[Finding]:
                 f"`sequence(method = ring)` over `{axis.name}` does not support "
                 "`window`",
                 ("model", "window"),
-                help="use `method = all_to_all`",
+                fixes=(
+                    fixes.write(("parallelism", axis.name, "method"), "all_to_all"),
+                    fixes.remove(("model", "window")),
+                ),
                 labels=((("parallelism", axis.name), "the ring"),),
                 is_unbuilt=True,
             )

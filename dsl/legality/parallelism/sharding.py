@@ -5,13 +5,14 @@ of a mesh axis. These rules cover the position of such axes in the mesh and thei
 compatibility with the model, the optimizer and asynchronous training.
 """
 
+import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import (
-    USE_ZERO_ADVICE,
     Finding,
+    Fix,
     label_size,
     suggest_multiple,
 )
@@ -64,40 +65,31 @@ def check_shards_outside_replicas(scheme: Scheme) -> Iterator[Finding]:
         # The members of an ensemble or a population are complete models.
         if inner and not isinstance(strategy, SeparateModels):
             inner_axis = inner[0].axis
-            advice = "put the replica axes first in `mesh`"
-            expected: str | None = f"`{inner_axis}` before `{axis.name}` in `mesh`"
-            if instead := _advise_zero(scheme, inner):
-                advice, expected = (
-                    f"{instead}; if their links are slower, {advice}",
-                    None,
-                )
             yield Finding(
                 "D091",
                 f"`{term_name(strategy)} over {axis.name}` shards a single replica, so "
                 f"it cannot enclose the replica axis `{inner_axis}`",
                 ("parallelism", axis.name),
-                expected=expected,
-                help=advice,
+                fixes=tuple(_iter_nesting_fixes(scheme, axis.name, inner)),
                 labels=((("replicas", inner_axis), "replicas over the inner axis"),),
                 depends_on=(("mesh",),),
             )
 
 
-def _advise_zero(scheme: Scheme, blocks: list[Replicas]) -> str | None:
-    """Returns how `zero` can take the place of replicas, if these are plain ones.
-
-    It computes the same update, and leaves the gradients on the faster, inner links.
-    """
-    if any(block != Replicas(block.axis) for block in blocks):
-        return None
+def _iter_nesting_fixes(
+    scheme: Scheme, axis: str, blocks: list[Replicas]
+) -> Iterator[Fix]:
+    """Yields the ways out for replicas that lie inside a sharding axis."""
     names = [block.axis for block in blocks]
-    removal = f"remove the replicas over {join_words(names, last='and')}"
-    if zero_names := [axis.name for axis in list_zero_axes(scheme)]:
-        axes = (x.name for x in scheme.mesh if x.name in (*zero_names, *names))
-        return f"{removal}, and extend `zero` to `over {', '.join(axes)}`"
-    is_stale = any(iter_phases(scheme, *VERSIONED_RULES))
-    stage = 3 if is_stale or scheme.train.offload == "parameters" else 1
-    return f"{removal}, and add `zero(stage = {stage}) over {', '.join(names)}`"
+    move = fixes.move_axes(scheme, names, axis)
+    # `zero` computes the same update as plain replicas, and leaves the gradients on the
+    # faster, inner links.
+    if all(block == Replicas(block.axis) for block in blocks):
+        for stage in (1, 3):
+            fix = fixes.use_zero(scheme, names, stage)
+            yield Fix(f"remove the replicas, and {fix.text}", fix.edits)
+        move = Fix(f"if the replicas have the slower links, {move.text}", move.edits)
+    yield move
 
 
 class SupportedModels(NamedTuple):
@@ -109,7 +101,6 @@ class SupportedModels(NamedTuple):
         code: Diagnostic code of the error.
         reason: Message template, in which `{}` is the model's name.
         expected: Description of the supported models.
-        advice: Template for the suggested fix, in which `{}` is the axis name.
         applies_at_size_one: Whether the restriction also holds on an axis of size 1,
             because the strategy changes the model's layers.
         unbuilt: Classes of the models for which the strategy only lacks support.
@@ -120,7 +111,6 @@ class SupportedModels(NamedTuple):
     code: str
     reason: str
     expected: str
-    advice: str
     applies_at_size_one: bool = False
     unbuilt: tuple[type, ...] = ()
 
@@ -133,7 +123,6 @@ SUPPORTED_MODELS = (
         code="D092",
         reason="shards layers, which `{}` does not support",
         expected="model `transformer` or `mlp`",
-        advice=USE_ZERO_ADVICE,
         applies_at_size_one=True,
     ),
     SupportedModels(
@@ -143,7 +132,6 @@ SUPPORTED_MODELS = (
         code="D100",
         reason="splits a model into equal blocks, but `{}` has none",
         expected="model `transformer`",
-        advice=USE_ZERO_ADVICE,
     ),
     SupportedModels(
         strategy=Expert,
@@ -151,7 +139,6 @@ SUPPORTED_MODELS = (
         code="D112",
         reason="replaces the feed-forward layers of blocks, but `{}` has none",
         expected="model `transformer`",
-        advice="use `zero` or replicas over `{}`, which support any model",
         applies_at_size_one=True,
     ),
     SupportedModels(
@@ -161,7 +148,6 @@ SUPPORTED_MODELS = (
         code="D115",
         reason="splits the columns of the data, which `{}` does not support",
         expected="model `mlp`, whose first layer takes all columns of an example",
-        advice="use `zero` or replicas over `{}`, which split the batch",
     ),
     SupportedModels(
         strategy=Rows,
@@ -169,7 +155,6 @@ SUPPORTED_MODELS = (
         code="D127",
         reason="deals out the rows of tables, but `{}` has none that it only looks up",
         expected="model `clicks`, or a model of your own with an `nnx.Embed`",
-        advice="use `zero` or replicas over `{}`, which support any model",
         applies_at_size_one=True,
     ),
 )
@@ -192,7 +177,7 @@ def check_supported_models(scheme: Scheme) -> Iterator[Finding]:
                 f"`{term_name(strategy)} over {axis.name}` {reason}",
                 ("parallelism", axis.name),
                 expected=support.expected,
-                help=support.advice.format(axis.name),
+                fixes=fixes.replace_strategy(scheme, axis.name),
                 labels=((("model",), "the model"),),
                 is_unbuilt=isinstance(scheme.model, support.unbuilt),
             )
@@ -223,6 +208,10 @@ def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
     for axis, _ in iter_strategies(scheme, Tensor):
         for name, count in _count_sharded_units(scheme.model).items():
             if count % axis.size:
+                step = axis.size
+                if isinstance(scheme.model, Transformer) and name == "expansion":
+                    step //= math.gcd(step, scheme.model.width)
+                number = round(getattr(scheme.model, name))
                 yield Finding(
                     "D092",
                     f"`tensor over {axis.name}` splits the {count} "
@@ -230,7 +219,11 @@ def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
                     f"not a multiple of {axis.size}",
                     ("parallelism", axis.name),
                     expected=suggest_multiple(count, axis.size),
-                    help=f"change `{name}` of the model, or the size of `{axis.name}`",
+                    fixes=(
+                        *fixes.write_multiple(("model", name), number, step),
+                        *fixes.resize(axis, fixes.list_divisors(count)),
+                        *fixes.replace_strategy(scheme, axis.name),
+                    ),
                     labels=((("model", name), f"{count}"), label_size(axis)),
                 )
 
@@ -253,7 +246,10 @@ def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
                 f"`{axis.name}`: each device updates its own shards, but {reason}",
                 ("train", "optimizer"),
                 expected="an elementwise optimizer, such as `adamw`",
-                help="use another optimizer, or replicas instead of shards",
+                fixes=(
+                    fixes.use_optimizer(("train", "optimizer"), "adamw"),
+                    *fixes.replace_strategy(scheme, axis.name, strategy),
+                ),
                 labels=((path, f"`{name}` here"),),
                 is_unbuilt=True,
             )
@@ -267,9 +263,10 @@ def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
             continue
         names = [each.name for each in list_zero_axes(scheme)]
         alternative = f"`zero(stage = 3) over {', '.join(names)}`"
-        advice = f"use {alternative}"
+        edits = tuple((("parallelism", name, "stage"), 3) for name in names)
+        ways = [Fix(f"use {alternative}", edits)]
         if not any(is_shared_axis(scheme, name) for name in names):
-            advice += f", or replicas over {join_words(names, last='and')}"
+            ways.append(fixes.use_replicas(scheme, names))
         for phase, _ in iter_phases(scheme, *VERSIONED_RULES):
             yield Finding(
                 "D093",
@@ -278,7 +275,7 @@ def check_zero_with_staleness(scheme: Scheme) -> Iterator[Finding]:
                 "gather older versions of the parameters in each step",
                 phase.path,
                 expected=alternative,
-                help=advice,
+                fixes=tuple(ways),
                 labels=((path, "each replica is sharded here"),),
                 is_unbuilt=True,
             )

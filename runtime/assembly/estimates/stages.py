@@ -206,11 +206,8 @@ class StageReport:
 
 def advise_on_memory(scheme: Scheme, plan: Plan) -> str:
     """Returns the ways that are left to make a stage with this plan smaller."""
-    may_quantize = getattr(scheme.train.adapt, "base", None) not in ("nf4", "mxfp4")
     may_split = plan.batch > plan.num_batch_shards * plan.accumulate
-    return describe_savings(
-        scheme.train.remat, may_quantize, is_stage=True, may_split=may_split
-    )
+    return describe_savings(scheme, is_stage=True, may_split=may_split)
 
 
 @pause_collector()

@@ -33,6 +33,7 @@ from diamond.dsl.legality.parallelism.pipeline import (
     check_listed_blocks,
     check_narrow_cuts,
 )
+from diamond.dsl.legality.rules import advise
 from diamond.dsl.vocabulary.data import Digits, Text
 from diamond.dsl.vocabulary.losses import has_numeric_targets
 from diamond.dsl.vocabulary.models import Clicks, Lora, Model, Transformer
@@ -164,13 +165,8 @@ def make_built_in_task(
     for _, pipeline in iter_active_strategies(scheme, Pipeline):
         if not isinstance(model, Transformer):
             raise ValueError("`pipeline` needs the blocks of a `transformer`")
-        raise_errors(
-            [
-                *check_listed_blocks(scheme),
-                *check_block_count(scheme),
-                *check_narrow_cuts(scheme),
-            ]
-        )
+        rules = check_listed_blocks, check_block_count, check_narrow_cuts
+        raise_errors(advise(scheme, (x for rule in rules for x in rule(scheme))))
         chunk_blocks = count_chunk_blocks(
             scheme, count_stage_blocks(scheme, model.layers)
         )

@@ -124,7 +124,7 @@ def run_trial(
         with keep_precision():
             session = open_trial()
             set_precision(session.scheme.train.precision)
-            with explain_out_of_memory(lambda: session.plan):
+            with explain_out_of_memory(lambda: session):
                 return until(session)
     except Exception as error:
         failure = as_plugin_failure(error)

@@ -218,7 +218,7 @@ class SiteState:
         kind = devices[0].device_kind
         self.progress.note(f"this site computes on {len(devices)} x {kind}")
         activity = "loading weights" if program.task.load_weights else "initializing"
-        with explain_out_of_memory(lambda: program.plan, is_stage=is_stage):
+        with explain_out_of_memory(lambda: program, is_stage=is_stage):
             with self.progress.show_activity(activity):
                 initial = [load()]
             with self.progress.show_activity("compiling"):

@@ -18,6 +18,7 @@ from diamond.dsl.diagnostics.wording import (
     format_seconds,
     format_si,
 )
+from diamond.dsl.legality.savings import list_remat_savings
 from diamond.runtime.base.console.tables import fit_table, wrap_lines
 from diamond.runtime.tools.autoconfig.candidates import Candidate, count_steps
 from diamond.runtime.tools.autoconfig.decisions import describe_values
@@ -261,12 +262,15 @@ def describe_failure(search: Search, row: Row) -> str | None:
     if not search.fits(row.candidate):
         device = row.candidate.device or search.pricer.machine.name
         usable = search.pricer.count_usable_bytes(row.candidate)
+        scheme = row.candidate.scheme
         advice = "Shard over more axes (`auto over AXIS`)"
+        if not scheme.replicas:
+            advice = "Add devices"
         if search.may_accumulate:
             advice = "Add devices, or use shorter examples"
-        elif row.candidate.scheme.train.accumulate == 1:
+        elif scheme.train.accumulate == 1:
             advice += ", or write `accumulate = auto`"
-        if row.candidate.scheme.train.remat == "none":
+        if scheme.train.remat == "none" and list_remat_savings(scheme):
             advice += ", or set `train.remat`"
         return (
             f"nothing fits on `{device}`: {closest} needs "

@@ -35,7 +35,7 @@ REWRITTEN_CODES = frozenset(
     {"D006", "D007", "D009", "D010", "D013", "D023", "D024", "D031", "D039"}
     | {"D180", "D190"}
 )
-OTHER_VALUE = r"(?:use|write) `((\w+) = [^`]+)`(?:, .*)?"
+OTHER_VALUE = r"(?:use|write) `((\w+) = [^`]+)`(?: in `\w+`)?(?:, .*)?"
 # This matches advice that was shortened, or that leaves a part for the user to fill in.
 # Such advice cannot be pasted, so it gives no edit.
 PLACEHOLDER = re.compile(r"…|\.\.\.|^NAME = ")

@@ -153,7 +153,8 @@ def test_the_advice_against_a_ring_is_accepted(model, strategy, code):
         parallelism {{ {strategy} over outer; sequence over lane; tensor over chip }}
     """
     _, [refusal] = diagnose(Source("a.diamond", text))
-    assert (refusal.code, refusal.help) == (code, "use `method = all_to_all`")
+    assert refusal.code == code
+    assert refusal.help.startswith("write `method = all_to_all` over `lane`")
     advised = text.replace("sequence", "sequence(method = all_to_all)")
     assert not diagnose(Source("a.diamond", advised))[1]
 
@@ -161,4 +162,7 @@ def test_the_advice_against_a_ring_is_accepted(model, strategy, code):
 def test_a_ring_in_the_stages_of_an_own_model_is_not_advised_to_change_its_method():
     text = "mesh { a = 2; b = 2 }; parallelism { pipeline over a; sequence over b }"
     _, [refusal] = diagnose(Source("a.diamond", text))
-    assert (refusal.code, refusal.help) == ("D105", "use `zero` or replicas")
+    assert (refusal.code, refusal.help) == (
+        "D105",
+        "use `zero` over `b`, or drop the axis `b`",
+    )

@@ -111,10 +111,11 @@ def test_the_advice_about_chunks_is_accepted(layers, every, chunks):
     settings = {"every": every, "chunks": chunks}
     [error] = list_errors(make_scheme(layers, 2, **settings))
     for advice in error.help.split(", or "):
-        written = re.fullmatch(r"write `(\w+) = (\d+)`", advice)
-        assert written or advice == "remove `schedule` and `chunks`"
+        written = re.fullmatch(r"write `(\w+) = (\d+)` (?:in|over) `\w+`", advice)
+        assert written or advice == "remove `schedule` and `chunks` over `stage`"
         change = {written[1]: int(written[2])} if written else {"chunks": 1}
-        assert not list_errors(make_scheme(layers, 2, **settings | change))
+        depth = change.pop("layers", layers)
+        assert not list_errors(make_scheme(depth, 2, **settings | change))
 
 
 def test_blocks_are_written_only_if_they_are_set():

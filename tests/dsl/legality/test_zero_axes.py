@@ -153,10 +153,10 @@ def test_python_gets_the_same_findings(others, code):
     [
         (
             "pipeline(microbatches = 2) over node",
-            "add `zero(stage = 1) over gpu`",
+            "use `zero(stage = 1)` over `gpu`",
             "pipeline(microbatches = 2) over node; zero(stage = 1) over gpu",
         ),
-        ("zero over node", "extend `zero` to `over node, gpu`", "zero over node, gpu"),
+        ("zero over node", "as in `zero over node, gpu`", "zero over node, gpu"),
     ],
 )
 def test_enclosed_plain_replicas_are_advised_to_become_zero(before, advice, after):
@@ -164,7 +164,7 @@ def test_enclosed_plain_replicas_are_advised_to_become_zero(before, advice, afte
     assert advice in error.help
     load(after)
     _, [error] = diagnose(write(before, rest="replicas over gpu { include diloco }"))
-    assert error.help == "put the replica axes first in `mesh`"
+    assert error.help == "put `gpu` before `node` in `mesh`"
 
 
 def test_fsdp_gets_a_hint():

@@ -8,6 +8,7 @@ import jax
 import pytest
 
 import diamond
+from diamond.compiler.cost.machine import look_up_machine
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
 from diamond.runtime.base import targets
@@ -103,3 +104,13 @@ def test_a_mesh_that_does_not_divide_a_slice_of_tpus_is_explained(monkeypatch):
 def test_a_device_is_recognized_by_whole_words(name, kind, is_other):
     note = targets.describe_mismatch(name, [SimpleNamespace(device_kind=kind)])
     assert (note is not None) == is_other
+
+
+def test_a_run_that_does_not_fit_is_advised_only_what_its_scheme_lacks():
+    scheme, _ = load_text(
+        "model transformer { }; data text { batch = 8 }; hardware { device = a100 }\n"
+        "mesh { gpu = 8 }; parallelism { zero over gpu }; train { remat = products }"
+    )
+    machine = look_up_machine("a100", "fp32")
+    lines = targets.describe_fits(scheme, machine, 2**40, "estimated").splitlines()
+    assert lines[1] == "  use `offload = parameters`, or `remat = block`"

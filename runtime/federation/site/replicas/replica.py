@@ -132,7 +132,7 @@ class ReplicaSite:
         warn_at_site(spec, site, note)
         state.start_up(spec.island.program, self._models.load, warm_up, is_stage=False)
         if not start.step:
-            with explain_out_of_memory(lambda: spec.session.plan):
+            with explain_out_of_memory(lambda: spec.session):
                 self._duties.show_start()
         # This limits the size of incoming messages. The largest is the result of an
         # exchange with a sparse codec, such as top-k, which has indices and values from
@@ -172,7 +172,7 @@ class ReplicaSite:
         try:
             with links.leaving.defer_signals(spec.session.scheme):
                 with (
-                    explain_out_of_memory(lambda: spec.session.plan),
+                    explain_out_of_memory(lambda: spec.session),
                     state.progress.explain_long_steps(links.progress.describe_activity),
                 ):
                     member.run(links.progress)

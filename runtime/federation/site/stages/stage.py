@@ -313,7 +313,7 @@ class StageSite:
             with (
                 links.leaving.defer_signals(spec.session.scheme),
                 progress.explain_long_steps(links.progress.describe_activity),
-                explain_out_of_memory(lambda: self._own.plan, is_stage=True),
+                explain_out_of_memory(lambda: self._own, is_stage=True),
             ):
                 while True:
                     member.run(links.progress, links.routes.has_message)

@@ -36,7 +36,7 @@ def try_stage(program: StageProgram, batch: Batch, progress: Progress) -> None:
     own = program.island.program
     devices = own.mesh.local_devices
     limit_kept_memory(sum(x.nbytes for x in find_frozen_tensors(own.plan)))
-    with wrap_value_errors(), explain_out_of_memory(lambda: own.plan, is_stage=True):
+    with wrap_value_errors(), explain_out_of_memory(lambda: own, is_stage=True):
         with progress.show_activity("compiling"):
             kept_bytes = program.compile_passes(batch)
         num_waiting = program.passes.count_under_way(kept_bytes)

@@ -264,7 +264,7 @@ def test_the_papers_are_cited():
 @pytest.mark.parametrize(
     ("text", "code", "way_out"),
     [
-        (SCHEME.replace("every = 2", "every = 4") % ("", ""), "D158", "smaller than"),
+        (SCHEME.replace("every = 2", "every = 4") % ("", ""), "D158", "`every = 2`"),
         (SCHEME % ("", STAGES.replace("site = 2", "site = 4")), "D159", "every = 1"),
         (
             SCHEME % ("", STAGES.replace("(", "(schedule = interleaved, chunks = 2, ")),

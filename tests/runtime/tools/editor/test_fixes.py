@@ -44,6 +44,7 @@ MENDED = [
     (REPLICAS, "consistency = fedavg", "consistency = local(every = 50)"),
     (REPLICAS, "consistency = fedavg(every = 2)", "consistency = local(every = 2)"),
     ("mesh { a = 2 }\nparallelism { %s }", "a = zero", "zero over a"),
+    ("model transformer { heads = 12; %s }", "width = 100", "width = 96"),
 ]
 
 
