@@ -11,6 +11,7 @@ from typing import Any
 
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan.advice import advise_zero
 from diamond.compiler.step.model_variables import (
     Variables,
     find_pooled_axes,
@@ -39,8 +40,8 @@ def make_local_loss(axes: Sequence[MeshAxis], groups: ModelAxes, task: Task) -> 
     if groups.features is not None and task.sharded_loss is None:
         raise ValueError(
             f"`features over {groups.features.axis}` cannot shard the inputs of a "
-            "user-defined model; support for this is not built yet: use `zero` or a "
-            "built-in model"
+            "user-defined model; support for this is not built yet: "
+            f"{advise_zero(axes, groups.features.axis)}, or use a built-in model"
         )
     loss: Loss
     if task.variables is not None:

@@ -61,7 +61,7 @@ def select_tables(tables: Sequence[str], strategy: Rows) -> list[str]:
     if not paths:
         reason = "all are excluded" if tables else "the model has no `nnx.Embed`"
         raise ValueError(
-            f"`rows` deals out tables, but {reason}: use replicas or `zero`"
+            f"`rows` deals out tables, but {reason}: give its axis to `zero`"
         )
     return paths
 

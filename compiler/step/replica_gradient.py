@@ -49,6 +49,7 @@ from diamond.compiler.plan import (
     TensorSpec,
     find_strategy_axis,
 )
+from diamond.compiler.plan.advice import advise_zero
 from diamond.compiler.step.accumulation import (
     GradientFn,
     GradientResult,
@@ -451,7 +452,7 @@ def _make_pipeline(
         raise ValueError(
             f"`pipeline over {axis.name}` does not support `gather_batch`, because "
             "only the last stage computes the loss; support for this is not built yet: "
-            "use `zero`"
+            + advise_zero(axes, axis.name)
         )
     pooled_axes = find_pooled_axes(task, axes)
     parts = task.pipeline_parts(groups, pooled_axes)

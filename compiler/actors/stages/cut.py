@@ -55,7 +55,7 @@ from diamond.compiler.step.task import (
     Task,
     resize_batch,
 )
-from diamond.dsl.legality.finding import USE_ZERO_ADVICE
+from diamond.dsl.legality.fixes import use_zero
 from diamond.dsl.vocabulary import Bottleneck, Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
@@ -262,7 +262,8 @@ def cut_model(
         divide = _cut_unlike if are_unlike else _cut_equal
         parts = divide(hosted, task, loss, shapes, (train_batch, batch), plan)
     except NoSectionsError as error:
-        advice = USE_ZERO_ADVICE if are_unlike else "use the mesh engine"
+        zero = use_zero(hosted.scheme, [hosted.axis.name])
+        advice = zero.text if are_unlike else "use the mesh engine"
         raise ValueError(
             f"the stages of `{hosted.axis.name}` are programs of their own, for which "
             f"the model must be cut between its `blocks`, but {error.reason}; support "

@@ -48,6 +48,7 @@ from diamond.compiler.backend.compat import compile_on_call, get_compiler_option
 from diamond.compiler.passes.run_passes import WholeModel
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
+from diamond.compiler.plan.advice import advise_zero
 from diamond.compiler.plan.plan import (
     DueExchanges,
     find_due_exchanges,
@@ -143,7 +144,8 @@ class StageProgram:
         if context.partition is not None:
             raise ValueError(
                 f"XLA shards this model, which it cannot do within a stage of "
-                f"`{hosted.axis.name}`; support for this is not built yet: use `zero`"
+                f"`{hosted.axis.name}`; support for this is not built yet: "
+                + advise_zero(context.plan.axes, context.partition.axes[-1].name)
             )
         part = part._replace(room=limit_room(part.room, context.mesh.local_devices))
         passes = self.passes = StagePasses(context, task, hosted, part)

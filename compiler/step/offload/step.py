@@ -21,6 +21,7 @@ from jax.sharding import NamedSharding, PartitionSpec
 
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.population import copy_member
+from diamond.compiler.plan.advice import advise_zero
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.plan.scopes import name_program
 from diamond.compiler.step import member_step
@@ -53,10 +54,11 @@ class OffloadedLowering(Lowering):
         super().__init__(context)
         plan, shapes = context.plan, self.abstract_state()
         if context.partition is not None:
+            name = context.partition.axes[-1].name
             raise ValueError(
                 "`offload` cannot cut a step that XLA partitions, as it does for "
-                f"your own model over `{context.partition.axes[-1].name}`; support "
-                "for this is not built yet: use `zero`"
+                f"your own model over `{name}`; support for this is not built yet: "
+                + advise_zero(plan.axes, name)
             )
         names = name_layers(plan)
         self.layers = jax.tree.unflatten(jax.tree.structure(shapes.params), names)

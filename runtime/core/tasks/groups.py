@@ -122,7 +122,7 @@ class ParamGroups:
             if not isinstance(params, dict):
                 raise ValueError(
                     "`parameter_server` updates flat shards, in which `groups` and "
-                    f"`adapt` find no parameters{NOT_BUILT}: use `allreduce` or `zero`"
+                    f"`adapt` find no parameters{NOT_BUILT}: use `allreduce`"
                 )
             return optimizer.init(params)
 
