@@ -91,7 +91,7 @@ def check_savings(scheme):
         )
 
 
-@pytest.mark.sweep(count=500, fixed=(1, 2, 3, 4))
+@pytest.mark.sweep(count=500, fixed=(10, 11, 16, 22))
 def test_the_advice_for_a_drawn_scheme_ends_in_an_accepted_one(seed):
     rng = Random(seed)
     scheme = draw_scheme(rng)
