@@ -60,9 +60,14 @@ before the call, and the last stage the code after it. Compilation checks that t
 reproduce the unsplit model. Its stages may differ only if `blocks` lists them. A
 PyTorch model needs no such attributes, since its graph is cut between its blocks.
 
-Built-in models may also be sharded over other axes, since all devices of a stage run
-the same passes at each tick. ZeRO stage 3 then gathers the parameters once per step,
-in fp32.
+A model may also be sharded over other axes, since all devices of a stage run the same
+passes at each tick. ZeRO stage 3 then gathers the parameters once per step, in fp32.
+
+Under `tensor`, `sequence` or `expert`, XLA's partitioner shards the stages of a
+user-defined model. Some of its collectives wait for the devices of all stages, so each
+stage computes whatever any stage needs in a tick, and discards what is not its own. A
+tick of `one_f_one_b` then costs an F, a B and both ends, with as many blocks as the
+deepest stage has. A shorter last stage thus saves no time.
 
 Cost: a device sends one microbatch of activations to the next stage in every tick in
 which any stage has an F, and one of gradients to the previous stage in every tick in
@@ -145,11 +150,18 @@ def count_microbatches(axes: Sequence[MeshAxis]) -> int:
     return next((pipeline.microbatches for _, pipeline in pipelines), 1)
 
 
+def make_stage_group(axis: MeshAxis) -> DeviceGroup:
+    """Returns the devices along the axis of a pipeline, one for each stage."""
+    return DeviceGroup(axis.name, axis.size, SCOPE + name_strategy_scope(axis))
+
+
 def pipeline_value_and_grad(
     axis: MeshAxis,
     chunk_blocks: tuple[int, ...],
     parts: PipelineParts,
     grad_scale: float = 1.0,
+    *,
+    is_partitioned: bool = False,
 ) -> Callable[[Any, Any, Any], tuple[Any, Any, Any]]:
     """Builds the pipelined equivalent of `jax.value_and_grad` for a model's loss.
 
@@ -158,6 +170,8 @@ def pipeline_value_and_grad(
         chunk_blocks: The number of blocks of each chunk, in the order of the model.
         parts: The model's embedding, block and loss functions.
         grad_scale: Factor applied to the gradients but not to the returned loss.
+        is_partitioned: Whether XLA's partitioner shards the stages. They then run in
+            lockstep, and the caller must sum the ends' gradients over the stages.
 
     Returns:
         A function `(params, variables, batch) -> (metrics, gradients, variables)` to
@@ -165,7 +179,7 @@ def pipeline_value_and_grad(
         `variables` is the replicated non-parameter state of the full model, or None.
     """
     assert isinstance(axis.strategy, vocabulary.Pipeline)
-    group = DeviceGroup(axis.name, axis.size, SCOPE + name_strategy_scope(axis))
+    group = make_stage_group(axis)
     table = make_table(axis.strategy, axis.size)
     slots = assign_slots(table)
     compression = axis.strategy.compression
@@ -197,6 +211,7 @@ def pipeline_value_and_grad(
             blocks,
             microbatches,
             local_vars,
+            is_lockstep=is_partitioned,
         )
 
         # Warmup, steady state and cooldown are separate scans, since the first and the
@@ -206,7 +221,9 @@ def pipeline_value_and_grad(
             run_tick = functools.partial(_run_tick, group, codec, stage, ticks)
             carry, _ = jax.lax.scan(run_tick, carry, ticks)
 
-        metrics, end_grads = group.sum((carry.sums.metrics, carry.sums.end_grads))
+        metrics, end_grads = group.sum(carry.sums.metrics), carry.sums.end_grads
+        if not is_partitioned:
+            end_grads = group.sum(end_grads)
         if variables is not None:
             variables = _merge_variables(group, variables, local_vars, carry.variables)
         gradients = {**end_grads, BLOCKS: carry.sums.block_grads}
@@ -226,7 +243,7 @@ def _run_tick(
     """Runs this stage's entry in a schedule row, then communicates the results."""
     rank = group.rank
     tick = jax.tree.map(lambda field: field[rank], row)
-    carry, outbox = stage.run_tick(ticks, carry, tick)
+    carry, outbox = stage.run_tick(ticks, carry, row, tick)
     if "residuals" in outbox:
         pairs = zip(carry.residuals, outbox["residuals"], strict=True)
         slot = tick["B"].residual_slot

@@ -12,7 +12,6 @@ counts of enclosing scans. Pipeline stages do different work and are counted sep
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
 from typing import Any, NamedTuple
 
 import jax
@@ -26,6 +25,7 @@ from diamond.compiler.backend.compat import (
 )
 from diamond.compiler.exchange.wire import to_hlo_dtype
 from diamond.compiler.parallelism.rows import ROUTES, RowGroup
+from diamond.compiler.parallelism.sharding import drop_zero_axes
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.route_exchanges import to_shapes
 from diamond.compiler.plan import CollectiveKind, Message, Plan, StrategyTraffic
@@ -39,8 +39,9 @@ from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.clipping import compute_global_norm, find_param_sharding_axes
 from diamond.compiler.step.context import make_sharded_model
 from diamond.compiler.step.offload.gradient import differentiate_by_blocks
+from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.task import Task, resize_batch
-from diamond.compiler.step.xla_partition import find_partition
+from diamond.compiler.step.xla_partition import XlaPartition, find_partition
 
 # Maps each JAX primitive to the HLO collective that it lowers to.
 _HLO_NAMES: dict[str, CollectiveKind] = {
@@ -106,14 +107,15 @@ def count_collectives(
         )
         owned = to_shapes(plan.local_tensors)
         of_update += _trace_collectives(plan, model.to_stored, owned)
-        manual = tuple(axis for axis in axes if axis not in partition.axes)
-        model = replace(model, axes=manual, update_axes=())
+        of_update += _trace_manual_axes(plan, partition, model, param_shapes)
+        model = partition.take_over(model, is_manual=True)
         if is_local and all(axis.holds_replicas for axis in model.axes):
             return (*placeholders, *_group_traffic(plan, of_update))
         num_shards = math.prod(a.size for a in partition.axes if a.splits_batch)
         batch_shapes = resize_batch(batch_shapes, 1, num_shards)
         sizes = plan.axis_sizes | {axis.name: 1 for axis in partition.axes}
-        whole = to_shapes([to_local_tensor(tensor, sizes) for tensor in tensors])
+        full = [drop_zero_axes(tensor, axes) for tensor in tensors]
+        whole = to_shapes([to_local_tensor(tensor, sizes) for tensor in full])
         param_shapes = jax.tree.unflatten(jax.tree.structure(param_shapes), whole)
 
     def step(params: Any, variables: Any, batch: Any) -> Any:
@@ -144,6 +146,19 @@ def count_collectives(
 def count_traffic(plan: Plan, jaxpr: core.Jaxpr) -> tuple[StrategyTraffic, ...]:
     """Like `count_collectives`, for a program that is traced and has no dead code."""
     return _group_traffic(plan, list(_find_collectives(jaxpr, scope="", num_runs=1)))
+
+
+def _trace_manual_axes(
+    plan: Plan, partition: XlaPartition, model: ShardedModel, param_shapes: Any
+) -> list[_Collective]:
+    """Returns what ZeRO and a pipeline send before and after a partitioned gradient."""
+
+    def send(stored: Any) -> Any:
+        full = partition.gather(model, stored)  # The gradients have the same shapes.
+        pairs = zip(partition.reduce(model, full), plan.tensors, strict=True)
+        return full, [x for x, tensor in pairs if tensor.needs_gradient]
+
+    return _trace_collectives(plan, send, jax.tree.leaves(param_shapes))
 
 
 def _trace_rows(plan: Plan, batch_shapes: Any) -> list[_Collective]:

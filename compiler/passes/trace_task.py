@@ -40,7 +40,7 @@ from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensor
 from diamond.compiler.passes.find_frozen import mark_frozen
 from diamond.compiler.passes.place_tables import check_row_updates, place_tables
 from diamond.compiler.passes.run_passes import WholeModel, run_passes
-from diamond.compiler.plan import MeshAxis, Plan, TensorSpec
+from diamond.compiler.plan import LAYERS, MeshAxis, Plan, TensorSpec
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.compiler.plan.periods import follow_rate
 from diamond.compiler.step.clipping import with_clipping
@@ -53,7 +53,9 @@ from diamond.dsl.legality.exchanges.robust import check_pooled_values
 from diamond.dsl.legality.finding import Finding, format_near_multiples, raise_findings
 from diamond.dsl.legality.parallelism.dims import (
     NamedParameter,
+    check_block_names,
     check_parameters,
+    name_annotated_dims,
     resolve_dim_names,
 )
 from diamond.dsl.legality.timeline import iter_own_codecs, iter_phases
@@ -69,7 +71,8 @@ _name_dtype = functools.cache(str)
 def assign_dim_names(scheme: Scheme, task: Task) -> Task:
     """Resolves the logical dim names of a user-defined model for its strategies.
 
-    The scheme's `shard` rules take precedence over the module's annotations.
+    The scheme's `shard` rules take precedence over the module's annotations. Both refer
+    to separate blocks, even if a pipeline has stacked them.
 
     Returns:
         `task` with updated `dims`, or unchanged if no axis shards its layers.
@@ -81,16 +84,33 @@ def assign_dim_names(scheme: Scheme, task: Task) -> Task:
     kinds = Tensor, vocabulary.Sequence, vocabulary.Expert
     if task.has_sharded_layers or not any(iter_active_strategies(scheme, *kinds)):
         return task
-    params = [
-        NamedParameter(tensor.path, tensor.shape, tensor.dims)
-        for tensor in list_tensors(task)
-    ]
+    tensors, params, paths = list_tensors(task), [], {}
+    for tensor in tensors:
+        path, first = tensor.path, int(tensor.is_stacked)
+        paths[path] = list_block_paths(task, path) if tensor.is_stacked else [path]
+        shape, dims = tensor.shape[first:], tensor.dims[first:]
+        params += [
+            NamedParameter(each, shape, dims, task.annotations.get(each, ()))
+            for each in paths[path]
+        ]
+    params = name_annotated_dims(scheme, params)
     raise_findings(check_parameters(scheme, params))
+    resolved = {param.path: resolve_dim_names(scheme, param) for param in params}
+    names = []
+    for tensor in tensors:
+        by_block = {path: resolved[path] for path in paths[tensor.path]}
+        raise_findings(check_block_names(scheme, by_block))
+        names.append((LAYERS,) * tensor.is_stacked + resolved[paths[tensor.path][0]])
     treedef = jax.tree.structure(
         task.dims, is_leaf=lambda node: isinstance(node, tuple)
     )
-    names = [resolve_dim_names(scheme, param) for param in params]
     return task._replace(dims=jax.tree.unflatten(treedef, names))
+
+
+def list_block_paths(task: Task, path: str) -> list[str]:
+    """Returns the paths of the blocks' parameters that are stacked at `path`."""
+    blocks, count = f"{task.block_use.path}/", sum(task.stage_blocks)
+    return [path.replace(blocks, f"{blocks}{index}/", 1) for index in range(count)]
 
 
 @pause_collector()

@@ -5,10 +5,11 @@ The host knows which *exchanges* (averaging between replicas) are due at each
 step, so every distinct set gets a separate function and no collective needs a `cond`.
 
 If some axes are delegated to XLA's partitioner (`xla_partition.py`), the step
-consists of three `shard_map` calls:
+consists of up to four `shard_map` calls:
 
-    read_params    looks up stale parameters, if needed    manual over every axis
+    read_params    looks up stale or gathered parameters   manual over every axis
     differentiate  computes each replica's gradient        automatic over those axes
+    reduce         sums it over a replica's other axes     manual over every axis
     update         runs the exchanges and the optimizer    manual over every axis
 """
 
@@ -20,7 +21,6 @@ import jax
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
-from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.plan.plan import DueExchanges
 from diamond.compiler.step.bound_exchanges import ActiveExchanges
@@ -170,12 +170,13 @@ def make_partitioned_gradient(
     """
     specs = context.specs
     replica_axes, apart = context.plan.replica_axes, specs.per_replica
-    if owners := find_rows_axis(context.plan.axes):
-        # Until they are reduced, rows and gradients differ along this axis too.
-        apart = keep_axes(apart, frozenset(context.mesh.axis_names) - {owners.name})
-        apart = jax.tree.map(lambda spec: PartitionSpec(owners.name, *spec), apart)
-        replica_axes = owners.name, *replica_axes
-    reads_apart = owners or any(bound.rule.view is not None for bound, _ in active)
+    # Until they are reduced, parameters and gradients differ along these axes too.
+    inner = tuple(axis.name for axis in partition.manual)
+    if inner:
+        apart = keep_axes(apart, frozenset(context.mesh.axis_names).difference(inner))
+        apart = jax.tree.map(lambda spec: PartitionSpec(*inner, *spec), apart)
+        replica_axes = *inner, *replica_axes
+    reads_apart = inner or any(bound.rule.view is not None for bound, _ in active)
     # Replicas that stay identical share one set of parameters in the state. Under a
     # stale rule each may read a different version, which needs a dim for every axis.
     leading_axes = replica_axes if reads_apart else context.replica_dims.params
@@ -188,21 +189,25 @@ def make_partitioned_gradient(
         params = read_stale_params(local, context.model, active)
         if params is None:  # With `max_staleness = 0`, nothing is stale.
             params = local.params
-        return add_dims(model.rows.fetch(params, batch), len(replica_axes))
+        params = partition.gather(context.model, model.rows.fetch(params, batch))
+        return add_dims(params, len(replica_axes))
 
     def differentiate(params: Params, variables: Variables, batch: Batch) -> Any:
         # Inside a computation, XLA shards a dim of any length.
-        params = context.padding.to_true(drop_dims(params, len(leading_axes)))
+        params = drop_dims(params, len(leading_axes))
+        params = partition.resize(context.plan, params, is_padded=False)
         metrics, gradients, variables = model.value_and_grad(
             params, drop_dims(variables, num_loose), batch
         )
         metrics = add_dims(metrics, len(specs.metrics))
-        gradients = add_dims(context.padding.to_owned(gradients), len(replica_axes))
+        gradients = partition.resize(context.plan, gradients, is_padded=True)
+        gradients = add_dims(gradients, len(replica_axes))
         return metrics, gradients, add_dims(variables, num_loose)
 
     def reduce(gradients: Params, batch: Batch) -> Params:
-        gradients = model.rows.reduce(drop_dims(gradients, len(replica_axes)), batch)
-        return add_dims(gradients, len(replica_axes) - 1)
+        gradients = drop_dims(gradients, len(replica_axes))
+        gradients = model.rows.reduce(partition.reduce(context.model, gradients), batch)
+        return add_dims(gradients, len(context.plan.replica_axes))
 
     def compute_gradients(arrays: StateArrays, batch: Batch) -> Any:
         params, examples = arrays.params, specs.for_batch(batch)
@@ -215,7 +220,7 @@ def make_partitioned_gradient(
             (param_specs, specs.state.variables, examples),
             (specs.metrics, apart, specs.state.variables),
         )(params, arrays.variables, batch)
-        if owners:
+        if inner:
             collect = context.shard_map(reduce, (apart, examples), specs.per_replica)
             gradients = collect(gradients, batch)
         return metrics, gradients, variables

@@ -30,7 +30,6 @@ from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configu
 from diamond.compiler.parallelism.layers.collective_order import run_in_order
 from diamond.compiler.parallelism.model_axes import (
     UNSHARDED,
-    ModelAxes,
     find_model_axes,
 )
 from diamond.compiler.parallelism.padding import clear_padding
@@ -40,6 +39,7 @@ from diamond.compiler.parallelism.pipeline import (
 )
 from diamond.compiler.parallelism.rows import ROUTES, RowGroup
 from diamond.compiler.parallelism.sharding import find_full_tensor
+from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
 from diamond.compiler.parallelism.zero import make_zero_group
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
 from diamond.compiler.parallelism.zero_gather import ZeroGather, are_blocks_alike
@@ -143,15 +143,35 @@ class ShardedModel:
             groups.expert,
             self.rows.group,
         )
-        sizes = {group.axis: group.size for group in summing_groups if group}
-        self.loss_scale = 1 / math.prod(sizes.values())
-        self.pipeline = _make_pipeline(axes, groups, task, self.loss_scale)
+        summing = {group.axis for group in summing_groups if group}
+        self.loss_scale = 1 / math.prod(a.size for a in axes if a.name in summing)
+        self.pipeline = self._make_pipeline()
         self.loss = None if self.pipeline else make_local_loss(axes, groups, task)
         # Unrolled, the backward pass skips the blocks that are frozen.
         self._are_blocks_alike = are_blocks_alike(self.tensors, task.block_use.path)
 
     def __hash__(self) -> int:
         return hash(tuple(self.axes))  # The task contains a dict, and is only compared.
+
+    def _make_pipeline(self) -> PipelineFn | None:
+        """Returns the pipelined gradient function, or None without a pipeline axis."""
+        axis = find_strategy_axis(self.axes, vocabulary.Pipeline)
+        if axis is None:
+            return None
+        if self.task.gathers_batch:
+            raise ValueError(
+                f"`pipeline over {axis.name}` does not support `gather_batch`, because "
+                "only the last stage computes the loss; support for this is not built "
+                f"yet: {advise_zero(self.axes, axis.name)}"
+            )
+        pooled = find_pooled_axes(self.task, self.axes)
+        pipeline = self._schedule(axis, self.task.pipeline_parts(self.groups, pooled))
+        return with_statistics_scope(pipeline, pooled) if pooled else pipeline
+
+    def _schedule(self, axis: MeshAxis, parts: PipelineParts) -> PipelineFn:
+        """Returns the function that runs `parts` through the ticks of a schedule."""
+        blocks = self.task.stage_blocks
+        return pipeline_value_and_grad(axis, blocks, parts, self.loss_scale)
 
     @property
     def gathers_blocks(self) -> bool:
@@ -439,22 +459,3 @@ class ShardedModel:
 def _jit_gradient(model: ShardedModel) -> GradientFn:
     """Lets the plan and all variants of the step share one trace of the gradient."""
     return jax.jit(model._value_and_grad, inline=True)
-
-
-def _make_pipeline(
-    axes: Sequence[MeshAxis], groups: ModelAxes, task: Task, loss_scale: float
-) -> PipelineFn | None:
-    """Returns the pipelined gradient function, or None without a pipeline axis."""
-    axis = find_strategy_axis(axes, vocabulary.Pipeline)
-    if axis is None:
-        return None
-    if task.gathers_batch:
-        raise ValueError(
-            f"`pipeline over {axis.name}` does not support `gather_batch`, because "
-            "only the last stage computes the loss; support for this is not built yet: "
-            + advise_zero(axes, axis.name)
-        )
-    pooled_axes = find_pooled_axes(task, axes)
-    parts = task.pipeline_parts(groups, pooled_axes)
-    pipeline = pipeline_value_and_grad(axis, task.stage_blocks, parts, loss_scale)
-    return with_statistics_scope(pipeline, pooled_axes) if pooled_axes else pipeline

@@ -334,6 +334,8 @@ class Task(NamedTuple):
             examples, whose tokens are the array `x`.
         packings: The layout of each frozen kernel that is packed into few bits, by its
             path in the result of `export`, in which no blocks are stacked.
+        annotations: For each dim of a parameter, the names that Flax's annotation gives
+            it, which may be mesh axes. The paths are as in `packings`.
         is_unpadded: Whether a parameter stays whole if the devices divide no dim of it.
             A run that began before format 7 has its exchanges' state in that layout.
     """
@@ -377,6 +379,7 @@ class Task(NamedTuple):
     prefers_tiles: bool = False
     packings: Mapping[str, Packing] = {}
     is_unpadded: bool = False
+    annotations: Mapping[str, tuple[tuple[str, ...], ...]] = {}
 
     @property
     def training_loss(self) -> Callable[[Params, Batch], Any]:
@@ -386,7 +389,7 @@ class Task(NamedTuple):
     @property
     def has_sharded_layers(self) -> bool:
         """Whether the model shards itself, and needs no partitioner of XLA."""
-        return any((self.sharded_loss, self.stage_blocks))
+        return self.sharded_loss is not None
 
     @property
     def gathers_batch(self) -> bool:

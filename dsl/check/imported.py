@@ -24,7 +24,6 @@ from diamond.dsl.legality.parallelism.pipeline import check_depth
 from diamond.dsl.legality.parallelism.pipeline_module import (
     allows_hosts,
     check_own_depth,
-    check_unsharded,
     report_uncut,
 )
 from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG
@@ -168,7 +167,6 @@ def _check_blocks(scheme: Scheme, name: str, blocks: _Blocks) -> Iterator[Findin
         if not allows_hosts(obstacle):
             yield report_uncut(axis, obstacle)
             continue
-        yield from check_unsharded(scheme, axis)
         names = [f"{layer}weight" for layer in blocks.layers[:MAX_COMPARED]]
         yield from check_stacked_groups(scheme, blocks.path, count, names)
         errors = list(check_depth(axis, pipeline, count, f"`blocks` of `{name}`"))

@@ -33,6 +33,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     drop_blocks,
     lift_blocks,
 )
+from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.program.batches import count_examples
@@ -55,6 +56,7 @@ from diamond.compiler.step.task import (
     Task,
     resize_batch,
 )
+from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.legality.fixes import use_zero
 from diamond.dsl.vocabulary import Bottleneck, Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
@@ -246,6 +248,13 @@ def cut_model(
     Raises:
         ValueError: If the model cannot be cut, or not as the pipeline asks.
     """
+    if partition := find_partition(make_mesh_axes(hosted.scheme), task):
+        zero = use_zero(hosted.scheme, [partition.axes[-1].name])
+        raise ValueError(
+            f"XLA shards this model, which it cannot do if the stages of "
+            f"`{hosted.axis.name}` are programs of their own; support for this is not "
+            f"built yet: {zero.text}, or use the mesh engine"
+        )
     # What a stage reads, and its share of the work, do not depend on the batch's size.
     batch = resize_batch(batch_shapes, count_examples(batch_shapes), 1)
     train_batch = dict(batch)

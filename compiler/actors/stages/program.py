@@ -48,7 +48,6 @@ from diamond.compiler.backend.compat import compile_on_call, get_compiler_option
 from diamond.compiler.passes.run_passes import WholeModel
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan
-from diamond.compiler.plan.advice import advise_zero
 from diamond.compiler.plan.plan import (
     DueExchanges,
     find_due_exchanges,
@@ -141,12 +140,6 @@ class StageProgram:
         stage = plan_stage(hosted, task, batch_shapes, part)
         self.island = Island(*stage, batch_shapes, devices, is_stage=True)
         context = self._context = self.island.context
-        if context.partition is not None:
-            raise ValueError(
-                f"XLA shards this model, which it cannot do within a stage of "
-                f"`{hosted.axis.name}`; support for this is not built yet: "
-                + advise_zero(context.plan.axes, context.partition.axes[-1].name)
-            )
         part = part._replace(room=limit_room(part.room, context.mesh.local_devices))
         passes = self.passes = StagePasses(context, task, hosted, part)
         jit = partial(jax.jit, compiler_options=get_compiler_options(context.mesh))

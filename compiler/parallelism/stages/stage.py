@@ -39,8 +39,9 @@ from diamond.compiler.parallelism.stages.ticks import (
     EMBED,
     EMBED_BACKWARD,
     HEAD,
-    BranchScopes,
+    Branches,
     Instructions,
+    run_and_select,
 )
 from diamond.compiler.plan.scopes import name_stages_scope
 
@@ -104,6 +105,7 @@ class Stage:
         block_params: This stage's block parameters, stacked on a leading dim.
         microbatches: Batch arrays, reshaped to `[microbatches, examples, ...]`.
         variables: Non-parameter state at the start of the step.
+        is_lockstep: Whether all stages must take the same branches, as in `ticks.py`.
     """
 
     table: ScheduleTable
@@ -114,6 +116,7 @@ class Stage:
     block_params: Any
     microbatches: dict[str, jax.Array]
     variables: StageVariables
+    is_lockstep: bool = False
 
     def init_carry(self, slots: SlottedTable) -> StageCarry:
         """Returns zero sums, and zero buffers with the sizes that `slots` requires."""
@@ -136,7 +139,11 @@ class Stage:
         )
 
     def run_tick(
-        self, ticks: Instructions, carry: StageCarry, tick: Instructions
+        self,
+        ticks: Instructions,
+        carry: StageCarry,
+        row: Instructions,
+        tick: Instructions,
     ) -> PassResult:
         """Runs this stage's passes of one tick.
 
@@ -146,21 +153,27 @@ class Stage:
         Args:
             ticks: The instructions of all stages for the whole enclosing scan.
             carry: The state after the previous tick.
-            tick: This stage's instructions for this tick.
+            row: The instructions of all stages for this tick.
+            tick: This stage's entry of `row`.
         """
         backward = (
             self._input_backward if self.table.splits_backward else self._backward
         )
         passes = {"F": self._forward, "B": backward, "W": self._weight_backward}
+        shared = row if self.is_lockstep else tick
 
         def run_pass(kind: Kind, carry: StageCarry) -> PassResult:
             # Every device compiles every pass. The scopes record how often each stage
             # runs it, so that its collectives and its cost can be counted.
-            scopes = BranchScopes(ticks[kind].position, self.table.last_position)
-            run = functools.partial(passes[kind], scopes, carry, tick[kind])
-            result: PassResult = jax.lax.cond(
-                tick[kind].position != UNUSED,
-                scopes.on_every_chunk(kind, run),
+            branches = Branches(
+                ticks[kind].position,
+                self.table.last_position,
+                tick[kind].position,
+                shared[kind].position,
+            )
+            result: PassResult = branches.on_every_chunk(
+                kind,
+                functools.partial(passes[kind], branches, carry, tick[kind]),
                 lambda: (carry, self._make_empty_outbox([kind])),
             )
             return result
@@ -178,7 +191,7 @@ class Stage:
         # otherwise send F's result before it starts B. That would hold up the last
         # stage, which has a head to compute instead of an F, until the others are done
         # with theirs.
-        is_busy = jnp.stack([each.position != UNUSED for each in tick.values()]).any()
+        is_busy = jnp.stack([each.position != UNUSED for each in shared.values()]).any()
         result: PassResult = jax.lax.cond(
             is_busy, run_passes, lambda: (carry, self._make_empty_outbox(tick))
         )
@@ -224,22 +237,22 @@ class Stage:
         )
 
     def _forward(
-        self, scopes: BranchScopes, carry: StageCarry, work: Instruction
+        self, branches: Branches, carry: StageCarry, work: Instruction
     ) -> PassResult:
         """Runs F: computes a chunk's output for the next stage."""
         params = self._read_params(work)
         variables = self._read_chunk(carry.variables.blocks, work)
-        x = self._read_input(scopes, carry, work)
+        x = self._read_input(branches, carry, work)
         # The auxiliary loss and the variables' updates are discarded. B recomputes
         # both, and each microbatch must count once.
         (y, _), _ = self._apply_chunk(params, variables, x, work)
         return carry, {"activation": self._trim(y)}
 
     def _backward(
-        self, scopes: BranchScopes, carry: StageCarry, work: Instruction
+        self, branches: Branches, carry: StageCarry, work: Instruction
     ) -> PassResult:
         """Runs B: recomputes a chunk and backpropagates through it."""
-        x = self._read_input(scopes, carry, work)
+        x = self._read_input(branches, carry, work)
         params = self._read_params(work)
         variables = self._read_chunk(carry.variables.blocks, work)
 
@@ -248,30 +261,30 @@ class Stage:
 
         output, vjp_fn, new_vars = jax.vjp(apply_chunk, params, x, has_aux=True)
         block_vars = self._write_chunk(carry.variables.blocks, new_vars, work)
-        sums, end_vars, d_output = self._backprop_loss(scopes, carry, work, output)
+        sums, end_vars, d_output = self._backprop_loss(branches, carry, work, output)
         chunk_grads, dx = zero_packed(vjp_fn(d_output))
         sums = self._add_chunk_gradients(sums, chunk_grads, work)
         carry = carry._replace(
             sums=sums, variables=StageVariables(end_vars, block_vars)
         )
-        carry = self._backprop_embedding(scopes, carry, work, dx)
+        carry = self._backprop_embedding(branches, carry, work, dx)
         return carry, {"gradient": self._trim(dx), "residuals": []}
 
     def _input_backward(
-        self, scopes: BranchScopes, carry: StageCarry, work: Instruction
+        self, branches: Branches, carry: StageCarry, work: Instruction
     ) -> PassResult:
         """Runs a split B: computes only dx, which the previous stage waits for."""
-        x = self._read_input(scopes, carry, work)
+        x = self._read_input(branches, carry, work)
         params = self._read_params(work)
         variables, indices = carry.variables.blocks, jax.tree.map(jnp.int32, work)
         output, input_vjp = self._split_vjp.forward(params, x, variables, indices)
-        sums, _, d_output = self._backprop_loss(scopes, carry, work, output)
+        sums, _, d_output = self._backprop_loss(branches, carry, work, output)
         dx, residuals = input_vjp(d_output)
-        carry = self._backprop_embedding(scopes, carry._replace(sums=sums), work, dx)
+        carry = self._backprop_embedding(branches, carry._replace(sums=sums), work, dx)
         return carry, {"gradient": self._trim(dx), "residuals": residuals}
 
     def _weight_backward(
-        self, scopes: BranchScopes, carry: StageCarry, work: Instruction
+        self, branches: Branches, carry: StageCarry, work: Instruction
     ) -> PassResult:
         """Runs W: computes the weight gradients that B deferred."""
         residuals = [_read_slot(b, work.residual_slot) for b in carry.residuals]
@@ -282,7 +295,7 @@ class Stage:
 
     def _backprop_loss(
         self,
-        scopes: BranchScopes,
+        branches: Branches,
         carry: StageCarry,
         work: Instruction,
         out: BlockOutput,
@@ -317,9 +330,8 @@ class Stage:
         def read_cotangent() -> tuple[StageSums, Any, jax.Array]:
             return sums, end_vars, self._receive(carry.gradients, work.gradient_slot)
 
-        is_last = work.position == scopes.last_position
-        new_sums, new_vars, dy = jax.lax.cond(
-            is_last, scopes.on_last_chunk(HEAD, backprop_head), read_cotangent
+        new_sums, new_vars, dy = branches.on_last_chunk(
+            HEAD, backprop_head, read_cotangent
         )
         if aux_loss is None:
             return new_sums, new_vars, (dy, None)
@@ -332,7 +344,7 @@ class Stage:
         return new_sums._replace(metrics=metrics), new_vars, (dy, d_aux_loss)
 
     def _backprop_embedding(
-        self, scopes: BranchScopes, carry: StageCarry, work: Instruction, dx: jax.Array
+        self, branches: Branches, carry: StageCarry, work: Instruction, dx: jax.Array
     ) -> StageCarry:
         """Adds the embedding's gradient if `dx` is that of the model's first chunk."""
         microbatch = self._read_microbatch(work.microbatch_index)
@@ -346,16 +358,16 @@ class Stage:
             end_grads = jax.tree.map(jnp.add, carry.sums.end_grads, grads)
             return carry.sums._replace(end_grads=end_grads), new_vars
 
-        sums, end_vars = jax.lax.cond(
-            work.position == 0,
-            scopes.on_first_chunk(EMBED_BACKWARD, backprop_embedding),
+        sums, end_vars = branches.on_first_chunk(
+            EMBED_BACKWARD,
+            backprop_embedding,
             lambda: (carry.sums, carry.variables.ends),
         )
         variables = carry.variables._replace(ends=end_vars)
         return carry._replace(sums=sums, variables=variables)
 
     def _read_input(
-        self, scopes: BranchScopes, carry: StageCarry, work: Instruction
+        self, branches: Branches, carry: StageCarry, work: Instruction
     ) -> jax.Array:
         """Returns the buffered chunk input, or the embedding for the first chunk."""
 
@@ -365,9 +377,7 @@ class Stage:
             return x
 
         read = functools.partial(self._receive, carry.inputs, work.input_slot)
-        x: jax.Array = jax.lax.cond(
-            work.position == 0, scopes.on_first_chunk(EMBED, embed), read
-        )
+        x: jax.Array = branches.on_first_chunk(EMBED, embed, read)
         return x
 
     def _trim(self, x: jax.Array) -> jax.Array:
@@ -422,8 +432,11 @@ class Stage:
             run = functools.partial(apply_block, row)
             if not all(has_block := [row < count for count in self.chunk_blocks]):
                 is_block = jnp.array(has_block)[work.position]
-                labelled = jax.named_scope(name_stages_scope(has_block))(run)
-                run = functools.partial(jax.lax.cond, is_block, labelled, skip)
+                if self.is_lockstep:
+                    run = functools.partial(run_and_select, is_block, run, skip)
+                else:
+                    labelled = jax.named_scope(name_stages_scope(has_block))(run)
+                    run = functools.partial(jax.lax.cond, is_block, labelled, skip)
             aux_loss, own, x, origin = run(block, own, x, origin)
             aux_losses.append(aux_loss)
             new_vars.append(own)

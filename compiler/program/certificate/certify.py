@@ -257,7 +257,10 @@ def _allow_shards(
     automatic = plan.partitioned_axes
     num_shards = math.prod(plan.axis_sizes[name] for name in automatic)
     names = {t.name for t in plan.traffic if automatic.isdisjoint(t.axes)}
-    names = {name for name in names if name.endswith(_OF_ACTIVATIONS)}
+    suffixes: tuple[str, ...] = _OF_ACTIVATIONS
+    if any(a.splits_batch or a.splits_tokens for a in map(plan.axis, automatic)):
+        suffixes += (".pipeline",)  # A stage sends its share of the activations.
+    names = {name for name in names if name.endswith(suffixes)}
     actual = count_elements(compiled)
     for key, count in count_elements(planned).items():
         if key.exchange in names and actual[key] < count <= actual[key] * num_shards:

@@ -143,6 +143,9 @@ def _add_work(plan: Plan, jaxpr: core.Jaxpr, is_on_cpu: bool) -> Plan:
 def _add_idle_shares(plan: Plan, jaxpr: core.Jaxpr, is_on_cpu: bool) -> Plan:
     """Sets `plan.idle_shares` from the FLOPs of a pipeline's passes, if it has any."""
     for axis, pipeline in iter_strategy_axes(plan.axes, Pipeline):
+        if plan.partitioned_axes:
+            # In lockstep no stage waits, and the work includes what it discards.
+            return replace(plan, idle_shares=(0.0,) * axis.size)
         table = make_table(pipeline, axis.size)
         flops = count_part_flops(jaxpr, is_on_cpu=is_on_cpu)
         shares = find_idle_shares(table, flops, plan.stage_blocks)

@@ -27,7 +27,9 @@ def _describe_pipeline(
     table = make_table(pipeline, num_stages)
     ticks = f"{table.num_ticks} ticks"
     idle_by_stage = []
-    if plan.idle_shares:
+    if plan.partitioned_axes:
+        ticks += "; under XLA's partitioner, each stage computes all passes of a tick"
+    elif plan.idle_shares:
         mean = statistics.fmean(plan.idle_shares)
         ticks += f", weighed by their FLOPs; a stage idles {mean:.1%} of the time"
         shares = ", ".join(f"{share:.1%}" for share in plan.idle_shares)

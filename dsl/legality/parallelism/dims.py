@@ -3,7 +3,8 @@
 A `tensor` mesh axis shards the parameter dims whose names are in `SHARDED_DIMS`, such
 as `mlp`. In a user-defined model, names come from the first `shard` rule whose glob
 matches the parameter's path, or otherwise from the module's annotations. Parameters
-without names are replicated.
+without names are replicated. If that leaves an axis nothing to shard, it takes the dims
+that are annotated with its own name.
 
 `check_parameters` runs in the compiler once the model is built. The others run when the
 scheme is loaded.
@@ -11,7 +12,7 @@ scheme is loaded.
 
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import NamedTuple
 
@@ -51,11 +52,13 @@ class NamedParameter(NamedTuple):
         path: Pytree keys joined by `/`.
         shape: Global shape.
         names: One logical name per dim, or empty if the module has no annotation.
+        annotation: For each dim, all names in Flax's annotation, such as mesh axes.
     """
 
     path: str
     shape: tuple[int, ...]
     names: DimNames = ()
+    annotation: tuple[tuple[str, ...], ...] = ()
 
 
 def find_rule_index(scheme: Scheme, path: str) -> int | None:
@@ -87,6 +90,81 @@ def resolve_dim_names(scheme: Scheme, param: NamedParameter) -> DimNames:
         {ANNOTATED_EXPERT: "expert"} if any(iter_strategies(scheme, Expert)) else {}
     )
     return tuple(renamed.get(name, name) for name in param.names)
+
+
+def name_annotated_dims(
+    scheme: Scheme, params: Sequence[NamedParameter]
+) -> list[NamedParameter]:
+    """Gives a shardable name to each dim whose annotation names a sharding mesh axis.
+
+    Only the axes of `tensor` and `expert` count, and only if no dim has a logical name
+    for them. `zero` chooses its own dims, and replicas shard none.
+
+    Example:
+        >>> from diamond.dsl.vocabulary import Parallel
+        >>> tensor = (Parallel(Tensor(), "model"),)
+        >>> scheme = Scheme("a", mesh=(Axis("model", 2),), parallelism=tensor)
+        >>> param = NamedParameter("w", (4, 6), ("none",) * 2, (("data",), ("model",)))
+        >>> name_annotated_dims(scheme, [param])[0].names
+        ('none', 'mlp')
+    """
+
+    def rename(param: NamedParameter, axis: Axis, strategy: Term) -> NamedParameter:
+        names = list(param.names)
+        for dim, size in enumerate(param.shape[: len(param.annotation)]):
+            if axis.name in param.annotation[dim]:
+                # Such a dim, like a vocabulary, can be padded if it is long enough.
+                is_padded = size % axis.size and size >= axis.size**2
+                name = "vocab" if is_padded else "mlp"
+                names[dim] = "expert" if isinstance(strategy, Expert) else name
+        return param._replace(names=tuple(names))
+
+    # A dim has one name, so `expert` comes last to get those that name both axes.
+    for kind in Tensor, Expert:
+        for axis, strategy in iter_active_strategies(scheme, kind):
+            if not _list_named_dims(scheme, params, strategy):
+                params = [rename(param, axis, strategy) for param in params]
+    return list(params)
+
+
+def _list_named_dims(
+    scheme: Scheme, params: Sequence[NamedParameter], strategy: Term
+) -> list[tuple[str, int]]:
+    """Returns the name and the size of each dim that is named for a strategy."""
+    return [
+        (name, size)
+        for param in params
+        for name, size in zip(
+            resolve_dim_names(scheme, param), param.shape, strict=False
+        )
+        if name in _get_sharded_names(strategy)
+    ]
+
+
+def _get_sharded_names(strategy: Term) -> DimNames:
+    return ("expert",) if isinstance(strategy, Expert) else SHARDED_DIMS
+
+
+def check_block_names(
+    scheme: Scheme, names: Mapping[str, DimNames]
+) -> Iterator[Finding]:
+    """Requires a parameter, given by its path in each block, to be sharded alike."""
+    shardable = (*SHARDED_DIMS, "expert")
+    dims = {
+        path: [dim for dim, name in enumerate(own) if name in shardable]
+        for path, own in names.items()
+    }
+    first = next(iter(dims))
+    odd = next((path for path in dims if dims[path] != dims[first]), None)
+    for axis, _ in iter_active_strategies(scheme, parallelism.Pipeline) if odd else ():
+        yield Finding(
+            "D108",
+            f"`{first}` and `{odd}` would be sharded differently, but `pipeline over "
+            f"{axis.name}` stacks them into one array",
+            ("parallelism", axis.name),
+            expected="the same names of dims in all blocks",
+            help="write `*` for the block's number in the `shard` rules",
+        )
 
 
 def check_unknown_dims(scheme: Scheme) -> Iterator[Finding]:
@@ -221,16 +299,8 @@ def _check_any_sharded(
     scheme: Scheme, params: Sequence[NamedParameter], axis: Axis, strategy: Term
 ) -> Iterator[Finding]:
     """Requires an axis to shard at least one dim."""
-    has_experts = isinstance(strategy, Expert)
-    wanted = ("expert",) if has_experts else SHARDED_DIMS
-    dims = [
-        (name, size)
-        for param in params
-        for name, size in zip(
-            resolve_dim_names(scheme, param), param.shape, strict=False
-        )
-        if name in wanted
-    ]
+    wanted = _get_sharded_names(strategy)
+    dims = _list_named_dims(scheme, params, strategy)
     if any(name != "kv_heads" or size % axis.size == 0 for name, size in dims):
         return
     reason = f"no dim of the model's parameters is named {join_words(wanted)}"
@@ -239,12 +309,24 @@ def _check_any_sharded(
     labels: tuple[PathLabel, ...] = (label_size(axis),)
     if scheme.shards:
         labels += ((("shards", "0"), "this rule names no sharded dim"),)
+    advice = f"add rules to `parallelism`{_suggest_rule(params, axis, strategy)}"
+    annotated = {name for x in params for entry in x.annotation for name in entry}
+    annotated -= {*SHARDED_DIMS, *UNSHARDED_DIMS, "expert", axis.name}
+    if annotated and not dims:
+        missing = annotated - {other.name for other in scheme.mesh}
+        names = sorted(missing or annotated)
+        reason = f"the model's annotations name {join_words(names, 'and')}, "
+        reason += "which the mesh lacks" if missing else f"but not `{axis.name}`"
+        mend = f"rename the axis `{axis.name}` to"
+        mend = mend if missing else f"put `{term_name(strategy)}` over"
+        advice = f"{mend} {join_words(names)}, or {advice}"
+    else:
+        advice += ", or name the dims of a Flax module with `nnx.with_partitioning`"
     yield Finding(
         "D107",
         f"`{term_name(strategy)} over {axis.name}` shards nothing: {reason}",
         ("parallelism", axis.name),
-        help=f"add rules to `parallelism`{_suggest_rule(params, axis, strategy)}, or "
-        "name the dims of a Flax module with `nnx.with_partitioning`",
+        help=advice,
         labels=labels,
     )
 

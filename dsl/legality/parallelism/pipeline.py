@@ -309,24 +309,22 @@ def check_microbatch_size(scheme: Scheme) -> Iterator[Finding]:
 
 def check_ring_attention(scheme: Scheme) -> Iterator[Finding]:
     """Rejects ring attention, which cannot run inside a stage."""
-    # The stages of any other model take neither method.
-    is_built_in = isinstance(scheme.model, Transformer)
+    if not isinstance(scheme.model, Transformer):
+        return  # Any other model runs its own attention.
     for axis, _ in iter_active_strategies(scheme, Pipeline):
         for sequence_axis, sequence in iter_active_strategies(scheme, Sequence):
             # Stages run different branches at each tick, but XLA's collective-permute
             # waits for the devices of all stages.
             if sequence.method == "ring":
                 path = ("parallelism", sequence_axis.name)
-                ways = fixes.replace_strategy(scheme, sequence_axis.name)
-                if is_built_in:
-                    ways = (fixes.write((*path, "method"), "all_to_all"), *ways)
                 yield report_stage_conflict(
                     axis,
                     path,
                     "`sequence(method = ring)`",
                     "the ring's collective-permute waits for all stages, which run "
                     "different code",
-                    *ways,
+                    fixes.write((*path, "method"), "all_to_all"),
+                    *fixes.replace_strategy(scheme, sequence_axis.name),
                 )
 
 

@@ -16,17 +16,10 @@ from diamond.dsl.legality.finding import (
     SchemePath,
     label_size,
 )
-from diamond.dsl.legality.parallelism.pipeline import check_depth, report_stage_conflict
-from diamond.dsl.vocabulary.parallelism import (
-    Expert,
-    Features,
-    Pipeline,
-    Sequence,
-    Tensor,
-)
+from diamond.dsl.legality.parallelism.pipeline import check_depth
+from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
-from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 
 EXPECTED_CALL = "head(blocks[-1](.. blocks[0](embed(x))))"
@@ -86,26 +79,11 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
         ('D101', 'at least one block for each stage')
     """
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
-        yield from check_unsharded(scheme, axis)
         yield from _check_parts(parts, axis)
         yield from _check_equal_blocks(parts, axis)
         if not parts.missing_parts:
             name = f"`{parts.name}`"
             yield from check_own_depth(scheme, axis, pipeline, len(parts.blocks), name)
-
-
-def check_unsharded(scheme: Scheme, axis: Axis) -> Iterator[Finding]:
-    """Refuses to shard the layers of a user's model within the stages of `axis`."""
-    # These strategies need the sharding-aware layers of built-in models.
-    strategies = iter_active_strategies(scheme, Tensor, Sequence, Expert, Features)
-    for sharding_axis, strategy in strategies:
-        yield report_stage_conflict(
-            axis,
-            ("parallelism", sharding_axis.name),
-            f"`{term_name(strategy)}`",
-            "the layers of your model do not support sharding",
-            "`zero` or replicas",
-        )
 
 
 def check_own_depth(

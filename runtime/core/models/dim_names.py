@@ -2,7 +2,8 @@
 
 Tensor parallelism selects the dims to shard by name, such as `mlp`, `heads` or `vocab`.
 Built-in layers store these names in the metadata entry `dims`. User-defined models can
-supply the same names through Flax's sharding annotations (`out_sharding`).
+supply the same names through Flax's sharding annotations (`out_sharding`). These may
+also name mesh axes, whose meaning depends on the scheme and is resolved with it.
 """
 
 import warnings
@@ -37,28 +38,34 @@ def read_dim_names(variable: nnx.Variable[Any]) -> tuple[str, ...]:
     metadata = variable.get_metadata()
     if isinstance(metadata.get("dims"), tuple) and metadata["dims"]:
         return tuple(metadata["dims"])
+    return tuple(map(_select_dim_name, read_annotation(variable)))
+
+
+def read_annotation(variable: nnx.Variable[Any]) -> tuple[tuple[str, ...], ...]:
+    """Returns the names that Flax's annotation gives each dim, or `()` without one."""
+    metadata = variable.get_metadata()
     sharding = metadata.get("out_sharding")
     # The annotation may be a `NamedSharding`, a `PartitionSpec` or a plain sequence.
     spec = getattr(sharding, "spec", sharding)
     if not isinstance(spec, tuple | list | PartitionSpec) or not tuple(spec):
         return ()
-    names = tuple(map(_parse_spec_entry, spec))
+    entries = (entry if isinstance(entry, tuple | list) else [entry] for entry in spec)
+    names = tuple(tuple(x for x in entry if isinstance(x, str)) for entry in entries)
     # A partition spec may omit trailing dims.
     num_omitted: int = variable.ndim - len(names)
-    return names + ("none",) * num_omitted
+    return names + ((),) * num_omitted
 
 
-def _parse_spec_entry(entry: Any) -> str:
-    """Returns the logical name in one entry of a partition spec, or `"none"`."""
-    # An entry may list several axes, in which case a shardable name takes priority.
-    names = entry if isinstance(entry, tuple | list) else (entry,)
+def _select_dim_name(names: tuple[str, ...]) -> str:
+    """Returns the logical name among those of one dim, or `"none"`."""
+    # A shardable name takes priority.
     for name in (*SHARDED_DIMS, "embed"):
         if name in names:
             return name
     if "expert" in names:
         return ANNOTATED_EXPERT
     for name in names:
-        nearest = find_nearest(name, _DIM_NAMES) if isinstance(name, str) else None
+        nearest = find_nearest(name, _DIM_NAMES)
         if nearest in SHARDED_DIMS:
             warnings.warn(
                 f"unknown dim name `{name}` will not be sharded by a tensor axis: did "

@@ -29,7 +29,7 @@ from diamond.runtime.core.models.array_trees import (
     wrap_arrays,
 )
 from diamond.runtime.core.models.blocks import locate_blocks
-from diamond.runtime.core.models.dim_names import read_dim_names
+from diamond.runtime.core.models.dim_names import read_annotation, read_dim_names
 from diamond.runtime.core.models.layers import PackedParam, read_stored
 from diamond.runtime.core.models.modes import Mode, get_mode
 from diamond.runtime.core.models.sharded_layers import (
@@ -73,6 +73,7 @@ class FunctionalModule(NamedTuple):
         has_experts: Whether it has experts with a capacity or with a balance loss.
         frozen: The `/`-joined paths of parameters that the model itself has frozen.
         packings: The layout of each packed kernel, by its `/`-joined path.
+        annotations: The result of `read_annotation` for each parameter, likewise.
     """
 
     init: Callable[[jax.Array], Params]
@@ -88,6 +89,7 @@ class FunctionalModule(NamedTuple):
     has_experts: bool = False
     frozen: frozenset[str] = frozenset()
     packings: Mapping[str, Packing] = {}
+    annotations: Mapping[str, tuple[tuple[str, ...], ...]] = {}
 
     def apply(self, params: Params, *inputs: Any) -> Any:
         """Calls the module that `merge` rebuilds."""
@@ -338,10 +340,11 @@ def _make_functional(
             module.eval()
         return module
 
-    dims, dtypes, packings = {}, {}, {}
+    dims, dtypes, packings, annotations = {}, {}, {}, {}
     for path, variable in flat_params.items():
         name, dtype = ".".join(stringify_path(path)), read_stored(variable).dtype
         dims[stringify_path(path)] = read_dim_names(variable)
+        annotations["/".join(stringify_path(path))] = read_annotation(variable)
         if isinstance(variable, PackedParam):
             packings["/".join(stringify_path(path))] = variable.packing
             continue
@@ -364,6 +367,7 @@ def _make_functional(
         dims=unflatten_mapping(dims),
         dtypes=dtypes,
         packings=packings,
+        annotations=annotations,
         variables=variable_fns if variables else None,
         tables=tuple("/".join(stringify_path(path)) for path in template.table_paths),
         num_blocks=template.num_blocks,

@@ -24,7 +24,7 @@ from diamond.dsl.vocabulary import (
     Zero,
 )
 from diamond.dsl.vocabulary.queries.experts import find_experts
-from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.roles import is_shared_axis, iter_active_strategies
 from diamond.runtime.core.reference.shards import (
     count_batch_shards,
     count_devices,
@@ -89,10 +89,18 @@ def count_batch_parts(scheme: Scheme, task: Task) -> int:
         task: The model and its loss.
     """
     has_variables = task.variables is not None
-    if not task.has_sharded_layers:
-        if count_devices(scheme, Tensor, Sequence, Expert) > 1:
-            return count_devices(scheme, Rows)  # XLA's axes compute as one device.
-    elif (
+    num_microbatches = 1 if has_variables else len(order_microbatches(scheme))
+    if (
+        not task.has_sharded_layers
+        and count_devices(scheme, Tensor, Sequence, Expert) > 1
+    ):
+        # XLA's axes compute as one device. They include ZeRO's, unless ZeRO shares no
+        # axis and stands beside a strategy that XLA does not take.
+        is_shared = any(is_shared_axis(scheme, axis.name) for axis in scheme.mesh)
+        is_apart = count_devices(scheme, Rows, Pipeline) > 1 and not is_shared
+        count = count_devices(scheme, Rows, *[Zero] * is_apart)
+        return count * (num_microbatches if list_compressed_pipelines(scheme) else 1)
+    if (task.has_sharded_layers or task.stage_blocks) and (
         task.routed_loss
         or find_strategy(scheme, Expert)
         or list_compressed_pipelines(scheme)
@@ -100,7 +108,6 @@ def count_batch_parts(scheme: Scheme, task: Task) -> int:
         # Tokens compete for expert capacity, and share the statistics of a pipeline's
         # codec, within one microbatch of one device. ZeRO's codec needs a part for each
         # device of an `expert` axis, even if no token is dropped.
-        num_microbatches = 1 if has_variables else len(order_microbatches(scheme))
         return count_batch_shards(scheme, Expert, Zero, Rows) * num_microbatches
     zero = find_strategy(scheme, Zero)
     is_compressed = zero is not None and zero.compression != NoCompression()

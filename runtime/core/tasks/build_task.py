@@ -125,6 +125,7 @@ def build_task(
         row_finder=make_task_finder,
         optimizer_traits=traits,
         packings=model.packings,
+        annotations=model.annotations,
     )
     if not objective.accepts_shards:
         return _add_user_loss(task, train, model, objective)

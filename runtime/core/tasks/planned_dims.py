@@ -12,6 +12,8 @@ import jax
 from flax import nnx
 
 from diamond.compiler.optimizers.muon.matrices import format_path
+from diamond.compiler.passes.trace_task import list_block_paths
+from diamond.compiler.plan import LAYERS
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary.parallelism import Tensor
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
@@ -51,8 +53,13 @@ def name_planned_dims(
         )
 
     def rename(keys: tuple[Any, ...], dims: tuple[str, ...]) -> tuple[str, ...]:
-        dim = marks.get(format_path(keys))
-        return dims if dim is None else (*dims[:dim], "mlp", *dims[dim + 1 :])
+        path, is_stacked = format_path(keys), dims[:1] == (LAYERS,)
+        # All blocks of a pipeline's stack are marked like the first.
+        dim = marks.get(list_block_paths(task, path)[0] if is_stacked else path)
+        if dim is None:
+            return dims
+        dim += is_stacked
+        return (*dims[:dim], "mlp", *dims[dim + 1 :])
 
     dims = jax.tree.map_with_path(rename, task.dims, is_leaf=lambda x: type(x) is tuple)
     return task._replace(dims=dims)

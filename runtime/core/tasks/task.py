@@ -27,7 +27,6 @@ from diamond.dsl.legality.finding import LegalityError, raise_findings
 from diamond.dsl.legality.parallelism.pipeline_module import (
     check_module_parts,
     check_own_depth,
-    check_unsharded,
     report_uncut,
 )
 from diamond.dsl.vocabulary.parallelism import Pipeline
@@ -133,6 +132,7 @@ def make_task(
             shapes=shapes,
             cuts_blocks=cuts_blocks,
         )
+    if model is not None:
         task = assign_dim_names(scheme, name_planned_dims(scheme, model, task))
     task = expose_optimizer(task, scheme, cuts_blocks=cuts_blocks)
     # Federated averaging can weight each site (data owner) by its number of examples.
@@ -155,7 +155,6 @@ def _make_pipeline_task(
     train, (axis, strategy) = scheme.train, pipeline
     objective = make_objective(train, loss, inputs, model=model)
     if inspect_module(model, lambda module: hasattr(module, "locate_blocks")):
-        raise_findings(check_unsharded(scheme, axis))
         full, name = functionalize(model), "the model"
         # The stages recompute their own blocks.
         plain = replace(train, remat="none")
