@@ -67,7 +67,9 @@ Under `tensor`, `sequence` or `expert`, XLA's partitioner shards the stages of a
 user-defined model. Some of its collectives wait for the devices of all stages, so each
 stage computes whatever any stage needs in a tick, and discards what is not its own. A
 tick of `one_f_one_b` then costs an F, a B and both ends, with as many blocks as the
-deepest stage has. A shorter last stage thus saves no time.
+deepest stage has. A shorter last stage thus saves no time. Under `sequence` and
+`expert`, a device sends only its share of the activations that `explain` counts. If
+ZeRO shares that axis, XLA also decides how often the parameters are gathered.
 
 Cost: a device sends one microbatch of activations to the next stage in every tick in
 which any stage has an F, and one of gradients to the previous stage in every tick in

@@ -32,7 +32,7 @@ then takes the place of each reduce-scatter, so that the receiver can add in fp3
 A user-defined model is sharded along the dims named by `shard` rules, by its parameter
 metadata, or by the plan that `transformers` ships with it. XLA's partitioner then
 chooses the collectives, so `Program.certify` reports them but cannot check them against
-a prediction.
+a prediction. The metadata may name dims, or the mesh axis of `tensor` itself.
 
 Where XLA shards a user's model, the bytes that `explain` gives for batch statistics are
 an upper bound, since XLA may send only a shard of them.

@@ -7,7 +7,8 @@ and a pipeline passes activations from stage to stage. An evaluation thus costs 
 forward pass of a step, and needs no more memory.
 
 XLA's partitioner shards the few evaluations that `is_measured_by_device` excludes. They
-too take one microbatch at a time, unless a metric belongs to a whole batch.
+too take one microbatch at a time, unless a metric belongs to a whole batch. It also
+shards each stage of a user's model, as in a step.
 """
 
 import math
@@ -26,7 +27,7 @@ from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configu
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.precision import cast_floats
 from diamond.compiler.parallelism.model_axes import UNSHARDED, find_model_axes
-from diamond.compiler.parallelism.pipeline import count_microbatches
+from diamond.compiler.parallelism.pipeline import count_microbatches, make_stage_group
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     drop_blocks,
@@ -36,15 +37,15 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     list_first_rows,
     lower_blocks,
 )
+from diamond.compiler.parallelism.stages.ticks import run_and_select
 from diamond.compiler.parallelism.zero_gather import ZeroGather
 from diamond.compiler.plan import MeshAxis, find_strategy_axis
-from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.compiler.step.accumulation import split_microbatches
 from diamond.compiler.step.context import StepContext
 from diamond.compiler.step.ensembles import MeasureFn, make_measure
 from diamond.compiler.step.model_variables import get_variables_init, join_trees
 from diamond.compiler.step.offload.sections import Sections
-from diamond.compiler.step.state import drop_dims
+from diamond.compiler.step.state import add_dims, drop_dims
 from diamond.compiler.step.task import (
     Batch,
     Metrics,
@@ -54,6 +55,7 @@ from diamond.compiler.step.task import (
     measure_shards,
     trace_init,
 )
+from diamond.compiler.step.xla_partition import keep_axes
 from diamond.dsl.vocabulary import Pipeline
 
 Tree = Any
@@ -63,7 +65,9 @@ def is_measured_by_device(context: StepContext) -> bool:
     """Returns whether each device can evaluate its own examples with its own shards."""
     plan, task, model = context.plan, context.task, context.model
     # Rows of a table may be on any device, and a value of a whole batch needs them all.
-    if context.partition or plan.tables or task.measures_batches:
+    if plan.tables or task.measures_batches:
+        return False
+    if context.partition and not model.pipeline:
         return False
     # Experts' capacity is that of a whole example, of which a device has some tokens.
     if model.groups.sequence and task.routed_loss:
@@ -84,8 +88,11 @@ def make_mesh_measure(context: StepContext, is_on_cpu: bool = False) -> MeasureF
         return partial(_measure_partitioned, context)
 
     def measure(model: Params, batch: Batch) -> Metrics:
+        count = count_parts(context, batch)
+        if context.partition:
+            return _measure_partitioned_stages(context, count, model, batch)
         in_specs = find_model_specs(context), context.specs.for_evaluation(batch)
-        body = partial(_measure_on_device, context, count_parts(context, batch))
+        body = partial(_measure_on_device, context, count)
         mapped = context.shard_map(body, in_specs, context.specs.eval_batch)
         metrics: Metrics = mapped(model, batch)
         return metrics
@@ -181,6 +188,37 @@ def _measure_partitioned(context: StepContext, model: Params, batch: Batch) -> M
     return _measure_in_turn(measure_spread, count_parts(context, batch), model, batch)
 
 
+def _measure_partitioned_stages(
+    context: StepContext, count: int, model: Params, batch: Batch
+) -> Metrics:
+    """Evaluates in a pipeline whose stages XLA's partitioner shards."""
+    plan, partition, specs = context.plan, context.partition, find_model_specs(context)
+    stages = find_strategy_axis(plan.axes, Pipeline)
+    assert partition is not None
+    assert stages is not None
+    num_leading = 1 if find_member_axis(plan.axes) else 0
+
+    def gather(model: Params) -> Params:
+        return add_dims(_gather(context, drop_dims(model, num_leading))[0], num_leading)
+
+    def measure(model: Params, batch: Batch) -> Metrics:
+        model = drop_dims(model, num_leading)
+        params = _select(model, context.specs.one_replica)
+        model = join_trees(model, partition.resize(plan, params, is_padded=False))
+        of_part, task = make_device_measure(context), context.task
+        return _measure_in_stages(
+            of_part, stages, task, count, model, batch, cond=run_and_select
+        )
+
+    if zero_axes := {axis.name for axis in partition.manual if axis.zero}:
+        gathered = keep_axes(specs, frozenset(context.mesh.axis_names) - zero_axes)
+        model, specs = context.shard_map(gather, (specs,), gathered)(model), gathered
+    in_specs = specs, context.specs.for_evaluation(batch)
+    run = partition.shard_map(measure, context.mesh, in_specs, context.specs.eval_batch)
+    metrics: Metrics = run(model, batch)
+    return metrics
+
+
 def make_device_measure(context: StepContext) -> MeasureFn:
     """Returns the metrics of a microbatch, given what ZeRO has gathered of a model."""
     measure = make_measure(context.plan.axes, context.task, is_by_device=True)
@@ -212,15 +250,17 @@ def _measure_on_device(
     return _measure_in_turn(ordered, count, model, batch)
 
 
+def _select(tree: Tree, like: Tree) -> Tree:
+    """Returns the part of a tree that has the structure of `like`."""
+    is_branch = isinstance(like, dict)
+    return {n: _select(tree[n], x) for n, x in like.items()} if is_branch else tree
+
+
 def _gather(context: StepContext, model: Params) -> tuple[Params, LoopSettings]:
     """Gathers the parameters under ZeRO stage 3, or lets the blocks' loop do so."""
     replica, task = context.model, context.task
     if replica.zero is None or replica.zero.stage < 3:
         return model, LoopSettings()
-
-    def select(tree: Tree, like: Tree) -> Tree:
-        is_branch = isinstance(like, dict)
-        return {n: select(tree[n], x) for n, x in like.items()} if is_branch else tree
 
     precision = "fp32" if task.measures_unrounded else replica.precision
     # No gradient competes for the memory, so the head is not gathered late.
@@ -232,7 +272,7 @@ def _gather(context: StepContext, model: Params) -> tuple[Params, LoopSettings]:
         (),
         task.block_use.path,
     )
-    params, loop = gather(select(model, context.specs.one_replica))
+    params, loop = gather(_select(model, context.specs.one_replica))
     if loop.make_feed is None:
         return join_trees(model, params), loop
     feed = loop.make_feed([])
@@ -252,15 +292,17 @@ def _measure_in_stages(
     count: int,
     model: Params,
     batch: Batch,
+    cond: Callable[..., Tree] = jax.lax.cond,
 ) -> Metrics:
     """Passes `count` microbatches forward through the stages of a pipeline.
 
     Each stage does at tick t + 1 what the one before it did at tick t. The first takes
     as many microbatches as there are stages through its first chunk of blocks, then the
     same ones through its next chunk as they return from the last stage, and so on.
+    `cond` makes every choice in which the stages differ.
     """
     assert isinstance(axis.strategy, Pipeline)
-    group = DeviceGroup(axis.name, axis.size, SCOPE + name_strategy_scope(axis))
+    group = make_stage_group(axis)
     num_stages, num_chunks = axis.size, axis.strategy.chunks
     model = lift_blocks(model, task.block_use.path)
     ends, parts = drop_blocks(model), split_microbatches(batch, count)
@@ -313,13 +355,13 @@ def _measure_in_stages(
         def run_if_own(x: Tree, row: jax.Array) -> Any:
             counts = jnp.array(chunk_blocks)
             is_own = row < counts[find_position() if num_chunks > 1 else group.rank]
-            return jax.lax.cond(is_own, run_block, lambda x, _: (x, None), x, row)
+            return cond(is_own, run_block, lambda x, _: (x, None), x, row)
 
-        x = jax.lax.cond(is_first, lambda: embed(ends, None, part), lambda: x)
+        x = cond(is_first, lambda: embed(ends, None, part), lambda: x)
         rows = jnp.arange(max(chunk_blocks))
         is_uneven = len(set(chunk_blocks)) > 1
         x, _ = jax.lax.scan(run_if_own if is_uneven else run_block, x, rows)
-        metrics = jax.lax.cond(is_last, lambda: head(ends, x, part), lambda: no_metrics)
+        metrics = cond(is_last, lambda: head(ends, x, part), lambda: no_metrics)
         # Without the barrier, XLA's GPU compiler (JAX 0.10.2) fails on a loop that ends
         # with the bitcast by which `shift` restores bf16.
         return jax.lax.optimization_barrier(_send(group, x, width)), metrics

@@ -65,7 +65,8 @@ def estimate_peaks(
         peak = estimate_peak_bytes(jaxpr, [])
         # XLA's partitioner divides the arrays only later. Like the step's, they are
         # left out where it shards the layers, and otherwise divided by their examples.
-        if all(equation.primitive.name != "shard_map" for equation in jaxpr.eqns):
+        is_manual = any(each.primitive.name == "shard_map" for each in jaxpr.eqns)
+        if not is_manual or (context.partition and context.model.pipeline):
             peak = 0 if plan.partitioned_axes else peak // plan.num_batch_shards
         return peak + count_shard_bytes(add_shardings(results, specs, context.mesh))
 

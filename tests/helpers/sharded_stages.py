@@ -10,6 +10,7 @@ from flax import nnx
 import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
+from tests.helpers.compilers import list_devices
 from tests.helpers.modules import next_tokens
 
 EXAMPLES, TOKENS, VOCAB, WIDTH, HIDDEN, EXPERTS = 12, 6, 53, 10, 12, 2
@@ -76,11 +77,12 @@ def make_scheme(
     mesh: str = "", strategies: str = "", train: str = "precision = fp64"
 ) -> Scheme:
     """Returns a scheme that clips, by default for one device."""
-    text = f"train {{ optimizer = adam(learning_rate = 0.01); clip = 0.1; steps = 3; {train} }}\n"
+    text = f"train {{ optimizer = adam(lr = 0.01); clip = 0.1; steps = 3; {train} }}\n"
     if mesh:
         is_named = "tensor" in strategies or "expert" in strategies
         rules = RULES if is_named and "shard" not in strategies else ""
         text += f"mesh {{ {mesh} }}\nparallelism {{ {strategies}\n{rules} }}"
+        text += "\nreplicas over site {}" * ("site" in mesh)
     return load_text(text)[0]
 
 
@@ -88,3 +90,14 @@ def compile_tied(scheme: Scheme, **options: Any) -> diamond.Program:
     """Returns the program of `Tied` under a scheme."""
     parts = {"model": Tied, "loss": next_tokens, "batch": batch_at(0)}
     return diamond.compile(scheme, **parts | options)
+
+
+def certify_for(device: str) -> None:
+    """Prints the certificate of stages with ZeRO and `tensor`, for an accelerator."""
+    scheme = make_scheme(
+        "stage = 2; host = 2; chip = 2",
+        "pipeline(microbatches = 3) over stage; zero(stage = 3) over host; "
+        "tensor over chip",
+        "precision = bf16",
+    )
+    print(compile_tied(scheme, devices=list_devices(device, 8)).certify())

@@ -243,7 +243,9 @@ def _read_step(
                 )
             is_within = plan.partitioned_axes.issuperset(collective.spanned_axes)
             labels = f"{SCOPE}{collective.scope} {collective.line}"  # outer ones too
-            if is_within and scopes and scopes[-1] in labels:
+            # A GPU's compiler merges all-reduces, and may drop all their labels.
+            is_merged = collective.scope is None and "op_name=" not in collective.line
+            if is_within and scopes and (scopes[-1] in labels or is_merged):
                 inserted.append(collective)
             else:
                 explicit.append(collective)
@@ -263,7 +265,8 @@ def _allow_shards(
     names = {name for name in names if name.endswith(suffixes)}
     actual = count_elements(compiled)
     for key, count in count_elements(planned).items():
-        if key.exchange in names and actual[key] < count <= actual[key] * num_shards:
+        name = key.exchange.partition(" at stage ")[0]
+        if name in names and actual[key] < count <= actual[key] * num_shards:
             planned = [each for each in planned if each.channel() != key]
             planned += [each for each in compiled if each.channel() == key]
     return planned

@@ -10,6 +10,7 @@ import warnings
 from typing import Any
 
 from flax import nnx
+from flax.core.meta import Partitioned
 from jax.sharding import PartitionSpec
 
 from diamond.dsl.diagnostics.wording import find_nearest
@@ -54,6 +55,22 @@ def read_annotation(variable: nnx.Variable[Any]) -> tuple[tuple[str, ...], ...]:
     # A partition spec may omit trailing dims.
     num_omitted: int = variable.ndim - len(names)
     return names + ((),) * num_omitted
+
+
+def drop_linen_constraints(module: Any) -> None:
+    """Keeps a module of Linen from constraining its own arrays to mesh axes.
+
+    It would do so at each use, which fails if such an axis is manual or missing.
+    """
+    for _, leaf in nnx.iter_graph(module):
+        metadata = leaf.get_metadata() if isinstance(leaf, nnx.Variable) else {}
+        if metadata.get("linen_meta_type") is Partitioned:
+            # The bridge calls this to wrap an array before it passes it to Linen.
+            leaf.set_metadata(linen_meta_type=_leave_unwrapped)
+
+
+def _leave_unwrapped(value: Any, **metadata: Any) -> Any:
+    return value
 
 
 def _select_dim_name(names: tuple[str, ...]) -> str:

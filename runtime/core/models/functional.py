@@ -29,7 +29,11 @@ from diamond.runtime.core.models.array_trees import (
     wrap_arrays,
 )
 from diamond.runtime.core.models.blocks import locate_blocks
-from diamond.runtime.core.models.dim_names import read_annotation, read_dim_names
+from diamond.runtime.core.models.dim_names import (
+    drop_linen_constraints,
+    read_annotation,
+    read_dim_names,
+)
 from diamond.runtime.core.models.layers import PackedParam, read_stored
 from diamond.runtime.core.models.modes import Mode, get_mode
 from diamond.runtime.core.models.sharded_layers import (
@@ -308,6 +312,10 @@ def _make_functional(
     flat_params = dict(nnx.to_flat_state(template.params))
     variables = dict(nnx.to_flat_state(template.variables))
     is_tree = any(isinstance(param, TreeParam) for param in flat_params.values())
+    has_linen = any(
+        "linen_meta_type" in x.get_metadata()
+        for x in (flat_params | variables).values()
+    )
     initial_values = {path: v.get_value() for path, v in variables.items()}
     # Map string paths back to NNX paths. RNG streams are stored as raw key data, which
     # NNX cannot use directly, so they are not exported.
@@ -329,6 +337,8 @@ def _make_functional(
         state = unflatten_mapping(leaves)
         module = nnx.merge(template.graph, state, template.constants)
         widen_layers(module)
+        if has_linen:
+            drop_linen_constraints(module)
         if template.table_paths:
             adapt_tables(module)
         return switch_model(unwrap_arrays(module) if is_tree else module)

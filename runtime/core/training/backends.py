@@ -120,6 +120,7 @@ class MeshEngine(Backend):
             program.scheme,
             mesh=saved_scheme.mesh,
             parallelism=saved_scheme.parallelism,
+            shards=saved_scheme.shards,
             replicas=saved_scheme.replicas,
             hardware=(),
         )

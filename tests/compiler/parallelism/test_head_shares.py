@@ -159,10 +159,6 @@ def test_the_advice_against_a_ring_is_accepted(model, strategy, code):
     assert not diagnose(Source("a.diamond", advised))[1]
 
 
-def test_a_ring_in_the_stages_of_an_own_model_is_not_advised_to_change_its_method():
+def test_the_stages_of_an_own_model_need_no_method_of_sequence():
     text = "mesh { a = 2; b = 2 }; parallelism { pipeline over a; sequence over b }"
-    _, [refusal] = diagnose(Source("a.diamond", text))
-    assert (refusal.code, refusal.help) == (
-        "D105",
-        "use `zero` over `b`, or drop the axis `b`",
-    )
+    assert not diagnose(Source("a.diamond", text))[1]

@@ -24,8 +24,6 @@ from diamond.dsl.vocabulary import (
     Local,
     MeanSquaredError,
     Pipeline,
-    Sequence,
-    Tensor,
     Zero,
 )
 from diamond.runtime.core.checkpoints import CheckpointStore
@@ -429,14 +427,6 @@ def test_errors_of_the_loss_itself_are_its_own() -> None:
 
     with pytest.raises(KeyError, match="tokens"):
         compiled(LADDER._replace(loss=loss), "gpipe")
-
-
-@pytest.mark.parametrize("beside", [Tensor(), Sequence("all_to_all")])
-def test_what_cuts_layers_does_not_stand_beside(beside: Any) -> None:
-    scheme = staged_scheme(TERMS["gpipe"], 2, ("chip", 2, beside))
-    code, message = refused(Stacked, next_tokens, tokens_at, scheme)
-    assert code == "D105"
-    assert "the layers of your model" in message
 
 
 def test_shapes_are_needed() -> None:

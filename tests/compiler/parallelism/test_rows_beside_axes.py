@@ -91,6 +91,7 @@ MESHES = {
     "zero 3": ("{ }", "rows", "zero(stage = 3)"),
     "tensor": ("rows", "tensor"),
     "tensor replicas": ("{ }", "tensor", "rows"),
+    "tensor zero": ("rows", "zero(stage = 3)", "tensor"),
     "ensemble": ("ensemble", "rows"),
 }
 

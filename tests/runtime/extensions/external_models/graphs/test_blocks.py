@@ -237,6 +237,26 @@ def test_training_equals_that_of_the_graph_without_blocks(train_steps, name):
 
 
 @pytest.mark.slow
+def test_stages_are_sharded_by_the_plan_of_a_graph(tmp_path, train_steps):
+    model = make_model(ALTERNATING)
+    for name in (f"{block}.up.weight" for block in model.blocks):
+        model.tensors[name] = model.tensors[name]._replace(sharded_dim=0)
+    write_deep_model(tmp_path / "base", model)
+    sharing = pipeline("blocks = [3, 1]").replace("over a", "over a; tensor over b")
+    scheme, _ = load_text(write_scheme(sharing, size="2; b = 2"))
+    assert not list(check_imported_files(scheme, tmp_path))
+    program = diamond.compile(scheme, root=tmp_path)
+    program.certify()
+    assert [t.cuts for t in program.plan.tensors if t.cuts] == [(("a",), ("b",), ())]
+    state = program.init(KEY)
+    for _ in range(2):
+        state, _ = program.step(state, BATCH)
+    _, expected = train_steps(ALTERNATING, False, "replicas over a {}", "")
+    for key, value in flatten_mapping(program.params(state), sep=".").items():
+        np.testing.assert_allclose(value, expected[key], 1e-4, 1e-5, err_msg=key)
+
+
+@pytest.mark.slow
 def test_a_checkpoint_moves_between_replicas_stages_and_hosts_under_pytorchs_names(
     tmp_path,
 ):
