@@ -260,8 +260,10 @@ def _allow_shards(
     num_shards = math.prod(plan.axis_sizes[name] for name in automatic)
     names = {t.name for t in plan.traffic if automatic.isdisjoint(t.axes)}
     suffixes: tuple[str, ...] = _OF_ACTIVATIONS
-    if any(a.splits_batch or a.splits_tokens for a in map(plan.axis, automatic)):
-        suffixes += (".pipeline",)  # A stage sends its share of the activations.
+    # A stage may have only its share of the activations, or of the running averages.
+    splits = any(a.splits_batch or a.splits_tokens for a in map(plan.axis, automatic))
+    if splits or any("float" in variable.dtype for variable in plan.variables):
+        suffixes += (".pipeline",)
     names = {name for name in names if name.endswith(suffixes)}
     actual = count_elements(compiled)
     for key, count in count_elements(planned).items():
