@@ -185,9 +185,11 @@ ARGUMENTS = {
 # These modules raise errors that name an engine, and yet are no cells of the table.
 OTHER_REFUSALS = {
     # These depend on what tracing finds in the user's model.
-    "compiler/actors/stages/cut.py": 1,
+    "compiler/actors/stages/cut.py": 2,
     "compiler/actors/step_halves.py": 1,
     "runtime/core/tasks/user_code/user_metrics.py": 1,
+    # This one depends on what the user's data turns out to be, once it is opened.
+    "runtime/core/data/python/user_datasets.py": 1,
     # This one depends on what a stored run contains.
     "runtime/core/training/engine.py": 1,
     # This one says that a scheme has nothing to search.

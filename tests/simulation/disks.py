@@ -27,6 +27,7 @@ from types import SimpleNamespace
 import jax
 import numpy as np
 
+from diamond.compiler.parallelism.padding import NO_PADDING
 from diamond.compiler.program import batches
 from diamond.runtime.base.storage import files, lock
 from diamond.runtime.core.checkpoints import manifest, orbax_writer
@@ -166,13 +167,14 @@ class Disks:
             self._before_read(directory, manifest.NAME)
             return read_manifest(directory)
 
-    def _start_write(self, path, arrays, max_bytes, is_shared):
+    def _start_write(self, path, arrays, max_bytes, is_shared, padding):
         path.mkdir()
-        self._append_arrays(path, arrays, rows={})
+        self._append_arrays(path, arrays, {}, padding)
         return lambda: self._scheduler.sleep(self._scheduler.random.random())
 
-    def _append_arrays(self, path, arrays, rows):
+    def _append_arrays(self, path, arrays, rows, padding=NO_PADDING):
         self._check_room()
+        arrays = padding.to_true(arrays)
         with open(path.parent / ARRAYS_FILE, "ab", buffering=0) as file:
             pickle.dump({name: np.asarray(x) for name, x in arrays.items()}, file)
 

@@ -28,8 +28,9 @@ from typing import TypeVar
 
 import numpy as np
 
-from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary import Expert, Features, Pipeline, Rows, Tensor, Zero
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.parallelism import Sequence as SequenceStrategy
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.core.reference.vectors import (
     Array,
@@ -193,7 +194,7 @@ def count_devices(scheme: Scheme, *classes: type) -> int:
 
 def find_batch_axes(scheme: Scheme, *classes: type) -> dict[str, int]:
     """Like `find_strategy_axes`, without those on which `sequence` splits tokens."""
-    tokens = find_strategy_axes(scheme, vocabulary.Sequence)
+    tokens = find_strategy_axes(scheme, SequenceStrategy)
     axes = find_strategy_axes(scheme, *classes)
     return {name: size for name, size in axes.items() if name not in tokens}
 
@@ -206,7 +207,7 @@ def count_batch_shards(scheme: Scheme, *classes: type) -> int:
 def find_zero_codec_axis(scheme: Scheme) -> str | None:
     """Returns the outermost axis that ZeRO has to itself, if ZeRO has a codec."""
     zero, shared = find_strategy(scheme, Zero), find_strategy_axes(scheme, Expert)
-    if zero is None or zero.compression == vocabulary.NoCompression():
+    if zero is None or zero.compression == NoCompression():
         return None
     axes = find_batch_axes(scheme, Zero).items()
     return next((name for name, size in axes if size > 1 and name not in shared), None)

@@ -19,6 +19,7 @@ from diamond.compiler.parallelism.layers.block_loop import (
     make_feed,
     scan_blocks,
 )
+from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.program.build import build_program
 from diamond.dsl.vocabulary import Expert, Int8, Local, Lora, Sequence, Tensor, Zero
 from diamond.runtime.core.models.layers import init_weights
@@ -252,7 +253,9 @@ def test_no_copy_of_the_weights_is_made_or_saved():
 
 def test_a_large_array_leaves_its_bucket(monkeypatch):
     monkeypatch.setattr(zero, "MAX_PACKED_VALUES", 4)
-    group = zero.ZeroGroup("x", 2, "zero", 3, (0, 0, 0), ((0, 1, 2),))
+    devices = (DeviceGroup("x", 2, "zero"),)
+    cuts = tuple(zero.ZeroCut(devices, 0, 2 * n) for n in (2, 5, 3))
+    group = zero.ZeroGroup(devices, 3, cuts, ((0, 1, 2),))
     shards = [jnp.arange(2.0 * n).reshape(2, n) for n in (2, 5, 3)]
     gather = jax.vmap(group.all_gather, axis_name="x")
     for full, shard in zip(gather(shards), shards, strict=True):

@@ -49,11 +49,12 @@ def test_a_sum_of_bf16_is_rounded_only_once():
     np.testing.assert_array_equal(total, np.full((3, 2, 5), 258))
 
 
-def test_under_bf16_each_of_four_sums_sends_two_bytes_a_value():
+def test_under_bf16_each_sum_sends_two_bytes_a_value():
     scheme = cut_scheme(CHIPS, model=GROUPED, precision="bf16")
     [flow] = plan_scheme(scheme, task_of(scheme), Tokens(3).example_shapes()).traffic
     sums = [m for m in flow.messages if m.elements == 3 * TOKENS * GROUPED.width]
-    assert [(m.kind, m.dtype) for m in sums] == [("all-to-all", "u16")] * 4
+    # The block has four, and the embedding and the head have one each.
+    assert [(m.kind, m.dtype) for m in sums] == [("all-to-all", "u16")] * 6
 
 
 @pytest.mark.fast_cases("full")

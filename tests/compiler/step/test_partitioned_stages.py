@@ -135,6 +135,15 @@ def test_it_equals_one_device_and_the_reference_and_certifies(layout: str) -> No
         assert max(x.data.size for x in leaf.addressable_shards) * count <= leaf.size
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("stage", [1, 3])
+def test_replicas_take_zero_beside_a_sharded_vocabulary(stage: int) -> None:
+    strategies = f"zero(stage = {stage}) over host; {TENSOR}"
+    program = compile_tied(make_scheme("site = 2; host = 2; chip = 2", strategies))
+    assert_close(train(program)[1], train_alone())
+    program.certify()
+
+
 def test_a_device_holds_and_sends_only_its_share() -> None:
     program = compile_tied(make_scheme(*LAYOUTS["stages and zero 3"]))
     shards = {t.path: t.shape for t in program.plan.local_tensors}

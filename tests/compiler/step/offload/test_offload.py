@@ -16,6 +16,7 @@ from diamond.compiler.cost.host_copies import count_transfers, estimate_waits
 from diamond.compiler.cost.machine import look_up_machine
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.cost.step_time import estimate_step_time
+from diamond.compiler.parallelism.padding import NO_PADDING
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Work
@@ -197,7 +198,9 @@ def test_a_state_is_moved_to_the_memory_of_the_program_that_gets_it() -> None:
     kinds, target = [], _program("optimizer").abstract_state
     state = jax.tree.map(lambda x: np.ones(x.shape, x.dtype), target)
     for offload in ("parameters", "none"):
-        state = place_state(state, lambda o=offload: _program(o).abstract_state)
+        state = place_state(
+            state, lambda o=offload: _program(o).abstract_state, NO_PADDING
+        )
         leaves = state.params["embed"], state.optimizer[0].mu["embed"]
         kinds.append([leaf.sharding.memory_kind == turns.HOST for leaf in leaves])
     assert kinds == [[True, True], [False, False]]

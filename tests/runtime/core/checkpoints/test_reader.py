@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 import diamond
+from diamond.compiler.parallelism.padding import NO_PADDING
 from diamond.compiler.step.task import BlockUse
 from diamond.runtime.base.processes.peers import CoordinatedPeers
 from diamond.runtime.core.checkpoints import CheckpointReader, CheckpointStore
@@ -72,6 +73,7 @@ def test_reading_changes_nothing(store, reader, warned):
     assert reader.restore_latest(flat(0))["x"][0] == 1
     program = types.SimpleNamespace(abstract_state=flat(0), scheme=diamond.Scheme("a"))
     program.task = types.SimpleNamespace(block_use=BlockUse())
+    program.executables = types.SimpleNamespace(padding=NO_PADDING)
     with pytest.warns(UserWarning, match="step 20 is corrupt"):
         state = diamond.restore(program, store.directory.parent)
     assert state["x"][0] == 1

@@ -8,6 +8,7 @@ import jax
 import numpy as np
 import pytest
 
+from diamond.compiler.parallelism.padding import NO_PADDING
 from diamond.compiler.step.model_variables import join_trees
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
@@ -120,7 +121,9 @@ def test_the_logits_are_those_of_the_whole_model(name, tmp_path, monkeypatch):
 def play(tmp_path_factory):
     """Returns a function from the coordinator's messages to a last stage's replies."""
     root = tmp_path_factory.mktemp("stage")
-    executables = SimpleNamespace(consolidate=lambda state, keeps_dims: {})
+    executables = SimpleNamespace(
+        consolidate=lambda state, keeps_dims: {}, padding=NO_PADDING
+    )
     island = SimpleNamespace(program=SimpleNamespace(executables=executables))
     job = open_job(write_scheme(root), root)
     spec = SimpleNamespace(
