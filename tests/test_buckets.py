@@ -160,6 +160,23 @@ def test_hosts_lose_their_disks_and_others_resume(lab):
     assert losses[40] == pytest.approx(read_losses(copy)[40], rel=1e-5)
 
 
+def test_hosts_store_padded_shards_and_another_mesh_resumes(lab):
+    # Of the six shards of each large parameter, the last has padding.
+    text = ALONE.replace("16", "19", 1).replace("batch = 16", "batch = 30")
+    text += "mesh { node = 2; gpu = 3 }\nparallelism { zero over node, gpu }\n"
+    (lab.folder / "pair.diamond").write_text(text)
+    list(map(finish, lab.start_pair((1, 2), "--out", "plain")))
+    list(map(finish, lab.start_pair((1, 2), "--out", lab.url, "--set=train.steps=20")))
+    lab.store.copy(lab.download(), f"{lab.url}-one")
+    list(map(finish, lab.start_pair((3, 4), "--out", lab.url)))
+    assert read_state(lab.download()) == read_state(lab.folder / "plain")
+    five = "--set=mesh.node=1", "--set=mesh.gpu=5"
+    output = lab.call("run", "pair.diamond", "--out", f"{lab.url}-one", *five)
+    assert "resuming from the checkpoint of step 20" in output
+    losses = read_losses(lab.download(f"{lab.url}-one"))
+    assert losses[40] == pytest.approx(read_losses(lab.folder / "plain")[40], rel=1e-5)
+
+
 def test_a_run_from_a_disk_is_read_and_continued_in_a_bucket(lab):
     lab.call("run", "alone.diamond", "--out", "first", "--set", "train.steps=20")
     (lab.folder / "first/checkpoints/step-00000010/notes.txt").write_text("mine")

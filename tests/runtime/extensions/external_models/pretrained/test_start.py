@@ -144,6 +144,19 @@ def test_a_device_reads_its_own_part_alone(tmp_path, monkeypatch) -> None:
     assert set(largest.values()) == {0.25}
 
 
+@pytest.mark.slow
+def test_weights_are_read_into_padded_shards(tmp_path) -> None:
+    text = "model mlp { layers = 2; width = 19 }; data digits { batch = 7 }\n"
+    text += "mesh { host = 7 }; parallelism { zero over host }\n"
+    plain = diamond.compile(load(tmp_path, text))
+    drawn = plain.init(jax.random.key(1))
+    assert plain.executables.padding.shapes
+    write_tensors(tmp_path / "w.safetensors", named(plain.params(drawn)))
+    scheme = load(tmp_path, text, 'train.pretrained="w.safetensors"')
+    read = diamond.compile(scheme, root=tmp_path).init(jax.random.key(0))
+    jax.tree.map(np.testing.assert_array_equal, read.params, drawn.params)
+
+
 def test_bytes_are_refused_for_a_model_of_tokens(tmp_path) -> None:
     model = diamond.Transformer(layers=1, width=8, heads=2, context=8)
     (tmp_path / "llama").mkdir()
