@@ -370,7 +370,8 @@ class CheckpointReader:
                 continue
             target = targets.get(leaf.name, leaf)
             # A PRNG key is saved as integers with an extra trailing dim.
-            shape = leaf.shape + target.shape[len(leaf.shape) :]
+            is_key = leaf.dtype.startswith("key<")
+            shape = leaf.shape + (target.shape[-1:] if is_key else ())
             host_targets[leaf.name] = np.empty(shape, jax.numpy.dtype(target.dtype))
         unchanged = {name: targets[name] for name in targets if name not in names}
         if regions := self._open_rearranged(step, abstract):

@@ -201,9 +201,10 @@ def test_a_run_resumed_within_a_window_is_the_same_and_logs_what_it_sent(
     [
         (write(BY_LOSS, mesh="site = 3"), {"may_resize": True}),
         (write(BY_LOSS, "parallelism { zero over c }", mesh="site = 2; c = 2"), {}),
+        (write(BY_LOSS, "parallelism { zero over c }", mesh="site = 2; c = 3"), {}),
         (write(f"{BY_LOSS}; compression = int8"), {"may_change": True}),
     ],
-    ids=["resized", "resharded", "changed"],
+    ids=["resized", "resharded", "padded", "changed"],
 )
 def test_decisions_outlive_a_change_of_the_run(tmp_path, scheme, options):
     first = diamond.run(load(BY_LOSS, steps=56), tmp_path)
