@@ -26,8 +26,8 @@ from diamond.runtime.assembly.run import run_session
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.cli.command import diamondc
-from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.core.training.metrics import read_records
+from diamond.runtime.core.training.saving.program_reader import ProgramReader
 from diamond.runtime.extensions.policy.daily_limit import enforce_policies
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.federation.spec.check import check_site_scheme
@@ -157,7 +157,7 @@ def test_the_program_follows_the_reference(options):
 
 
 def restore(result):
-    reader = CheckpointReader(result.checkpoint.parent)
+    reader = ProgramReader(result.checkpoint.parent, result.program)
     return reader.restore(result.steps, result.program.abstract_state)
 
 
