@@ -130,7 +130,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     PipelineParts,
     drop_blocks,
     lift_blocks,
-    lower_blocks,
+    lower_stack,
 )
 from diamond.compiler.parallelism.stages.stage import (
     Outbox,
@@ -229,7 +229,7 @@ def pipeline_value_and_grad(
         if variables is not None:
             variables = _merge_variables(group, variables, local_vars, carry.variables)
         gradients = {**end_grads, BLOCKS: carry.sums.block_grads}
-        return metrics, *(lower_blocks(x, parts.path) for x in (gradients, variables))
+        return metrics, *(lower_stack(x, parts.path) for x in (gradients, variables))
 
     return value_and_grad
 

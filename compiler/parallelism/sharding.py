@@ -8,7 +8,8 @@ The strategy of each mesh axis shards at most one dim of a parameter:
     tensor     the first divisible dim with a shardable name, such as `mlp`, or the
                vocabulary, which it pads
     zero       the largest dim that is still divisible after the above, or else the
-               one that needs the least padding; all its axes cut the same dim
+               one that needs the least padding; all its axes cut the same dim,
+               which is never the one that a `scan` over blocks runs along
 
 A parameter with no suitable dim is replicated. The result is recorded in
 `TensorSpec.cuts`, which lists the mesh axes of each dim like a `PartitionSpec`.
@@ -40,9 +41,13 @@ MIN_PADDED_VALUES = 256
 
 
 def shard_tensors(
-    tensors: Sequence[TensorSpec], axes: Sequence[MeshAxis]
+    tensors: Sequence[TensorSpec],
+    axes: Sequence[MeshAxis],
+    whole_dims: Mapping[str, int] = {},
 ) -> tuple[TensorSpec, ...]:
     """Returns the parameter specs with `cuts` filled in for the mesh `axes`.
+
+    `whole_dims` has a dim that ZeRO must not shard, by the paths of some parameters.
 
     Example:
         >>> host = MeshAxis("host", 4, strategy=vocabulary.Zero())
@@ -56,7 +61,8 @@ def shard_tensors(
             tensor = _cut(tensor, _select_dim(tensor, axis), [axis])
         # ZeRO goes last because it subdivides the shards of the other strategies.
         if zero_axes := select_zero_axes(tensor, axes):
-            tensor = _cut(tensor, _select_zero_dim(tensor, zero_axes, axes), zero_axes)
+            dim = _select_zero_dim(tensor, zero_axes, axes, whole_dims.get(tensor.path))
+            tensor = _cut(tensor, dim, zero_axes)
         sharded.append(tensor)
     return tuple(sharded)
 
@@ -104,7 +110,10 @@ def select_zero_axes(
 
 
 def _select_zero_dim(
-    tensor: TensorSpec, zero_axes: Sequence[MeshAxis], axes: Sequence[MeshAxis]
+    tensor: TensorSpec,
+    zero_axes: Sequence[MeshAxis],
+    axes: Sequence[MeshAxis],
+    whole_dim: int | None,
 ) -> int | None:
     """Returns the dim to shard over all of `zero_axes`, or None to keep it whole."""
     # Stages 1 and 2 shard only the update, and a frozen parameter has none.
@@ -115,7 +124,7 @@ def _select_zero_dim(
     may_pad = shard.elements >= MIN_PADDED_VALUES and not zero_axes[0].is_unpadded
     excess = {}
     for dim, cutting_axes in enumerate(_list_axes_per_dim(tensor)):
-        size = shard.shape[dim]
+        size = 0 if dim == whole_dim else shard.shape[dim]
         # Padding each shard of another strategy would put zeros amid the true values.
         if size > 0 and (size % count == 0 or (may_pad and not cutting_axes)):
             excess[dim] = Fraction(-size % count, size)

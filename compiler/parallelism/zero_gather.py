@@ -1,8 +1,9 @@
 """Gathers the parameters for one pass of ZeRO stage 3.
 
 The blocks of a deep model are gathered one at a time, inside the loop that applies them
-(see `layers/block_loop.py`), and its head after that loop. All other parameters are
-gathered before the loss.
+(see `layers/block_loop.py`), and its head after that loop. So are the rows of the
+stacks that a model of any depth passes to a `scan`. All other parameters are gathered
+before the loss.
 """
 
 from collections import defaultdict
@@ -20,6 +21,11 @@ from diamond.compiler.parallelism.layers.block_loop import (
     stack_blocks,
 )
 from diamond.compiler.parallelism.layers.precision import round_to_bf16
+from diamond.compiler.parallelism.stages.block_paths import (
+    find_layer_dims,
+    split_block_name,
+    take_row,
+)
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     drop_blocks,
@@ -32,12 +38,17 @@ from diamond.compiler.plan import TensorSpec
 
 def are_blocks_alike(tensors: Sequence[TensorSpec], blocks_path: str = BLOCKS) -> bool:
     """Whether all blocks have the same parameters, sharded and trained in one way."""
-    blocks: dict[str, list[TensorSpec]] = defaultdict(list)
+    blocks: dict[int, set[TensorSpec]] = defaultdict(set)
     for tensor in tensors:
-        if tensor.path.startswith(f"{blocks_path}/"):
-            index, _, path = tensor.path[len(blocks_path) + 1 :].partition("/")
-            blocks[index].append(replace(tensor, path=path))
-    return len(set(map(tuple, blocks.values()))) <= 1
+        if found := split_block_name(blocks_path, tensor.path):
+            blocks[found[0]].add(replace(tensor, path=found[1]))
+    return len(set(map(frozenset, blocks.values()))) <= 1
+
+
+def are_layers_whole(tensors: Sequence[TensorSpec], blocks_path: str) -> bool:
+    """Whether every device has a shard of each block that the model stacks."""
+    dims = find_layer_dims(blocks_path)
+    return not any(t.cuts[dims[t.path]] for t in tensors if t.cuts and t.path in dims)
 
 
 @dataclass(frozen=True)
@@ -75,16 +86,21 @@ class ZeroGather:
             return self._gather(self.group, shards, placeholders), LoopSettings(False)
         leaves, treedef = jax.tree.flatten(shards)
         indices = jax.tree.unflatten(treedef, range(len(leaves)))
-        indices, shards, placeholders = (
-            lift_blocks(tree, self.path) for tree in (indices, shards, placeholders)
+        indices = lift_blocks(indices, self.path, lambda index, *_: index)
+        # The loop scans the model's own stacks as they are, so they stay whole.
+        shards, placeholders = (
+            lift_blocks(tree, self.path, lambda x, dim, _: jnp.moveaxis(x, dim, 0))
+            for tree in (shards, placeholders)
         )
-        block_indices, _ = _split(indices)
-        block_group = self.group.select(jax.tree.leaves(block_indices[0]))
+        block_group = self._select_block(jax.tree.leaves(indices[BLOCKS]["0"]))
         blocks, others = _split(shards)
-        own = make_feed(blocks)
-        stacks = None
-        if placeholders is not None:
-            stacks = stack_blocks(_split(placeholders)[0])
+        if find_layer_dims(self.path):
+            own = BlockFeed(blocks[0], lambda _, row: row)
+            stacks = placeholders and placeholders[BLOCKS]["0"]
+            first = take_row(blocks[0], 0, 0)
+        else:
+            own, first = make_feed(blocks), blocks[0]
+            stacks = placeholders and stack_blocks(_split(placeholders)[0])
 
         def load(index: jax.Array, rows: Tree) -> Tree:
             block = self._gather(block_group, own.load(index, rows[0]), rows[1])
@@ -116,12 +132,22 @@ class ZeroGather:
         block, blanks = jax.tree.map(
             lambda x: jnp.zeros(x.shape, x.dtype),
             jax.eval_shape(
-                lambda: (block_group.all_gather(blocks[0]), gather_layers(late))
+                lambda: (block_group.all_gather(first), gather_layers(late))
             ),
         )
         blanks[BLOCKS] = dict.fromkeys(shards[BLOCKS], block)
         params = lower_blocks(blanks | gather_layers(others), self.path)
         return params, LoopSettings(make_feed=lambda _: feed)
+
+    def _select_block(self, indices: Sequence[int]) -> ZeroGroup:
+        """Returns the group for one block, whose parameters are these leaves."""
+        group, layer_dims = self.group.select(indices), find_layer_dims(self.path)
+        cuts = list(group.cuts)
+        for at, cut in enumerate(cuts):
+            removed = layer_dims.get(self.tensors[indices[at]].path)
+            if cut.dim is not None and removed is not None and removed < cut.dim:
+                cuts[at] = cut._replace(dim=cut.dim - 1)
+        return replace(group, cuts=tuple(cuts))
 
     def _round(self, params: Tree) -> Tree:
         """Rounds the parameters that are too small to be sharded and gathered."""

@@ -9,7 +9,6 @@ transformation is instead traced on both the full and the sharded shapes. Both t
 must be elementwise and compute the same expression.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
@@ -19,6 +18,7 @@ import optax
 from optax.contrib import MuonState
 
 from diamond.compiler.parallelism.optimizer_state import label_param_arrays
+from diamond.compiler.parallelism.stages.block_paths import split_block_name
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
     count_rows,
     unstack_blocks,
@@ -100,7 +100,8 @@ def check_elementwise(
         """Returns a key that is equal for parameters stored in the same array."""
         if has_server:
             return ""
-        return re.sub(rf"^({blocks_path})/\d+/", r"\1/", name) if is_stacked else name
+        found = split_block_name(blocks_path, name) if is_stacked else None
+        return f"{blocks_path}/{found[1]}" if found else name
 
     representatives: dict[str, str] = {}
     for name, fingerprint in fingerprints.items():

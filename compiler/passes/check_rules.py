@@ -15,6 +15,7 @@ from diamond.compiler.backend.compat import dce_jaxpr
 from diamond.compiler.exchange.param_trees import ParamTrees, name_leaves
 from diamond.compiler.exchange.rule_calls import RuleCalls, describe_difference
 from diamond.compiler.optimizers.build import check_mask
+from diamond.compiler.parallelism.stages.block_paths import unstack_name
 from diamond.compiler.passes.analyze_optimizer import AbstractValue, ElementwiseAnalyzer
 from diamond.compiler.passes.check_elementwise import (
     NotElementwiseError,
@@ -190,7 +191,7 @@ def _find_holders(plan: Plan, blocks_path: str) -> Holders:
     for tensor in plan.tensors:
         if tensor.is_updated and tensor.is_stacked:
             for block in range(sum(plan.stage_blocks) or tensor.shape[0]):
-                path = tensor.path.replace(blocks_path, f"{blocks_path}/{block}", 1)
+                path = unstack_name(blocks_path, tensor.path, block)
                 separate = replace(tensor, path=path, shape=tensor.shape[1:])
                 holders[separate] = tensor.path
         elif tensor.is_updated:

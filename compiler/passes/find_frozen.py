@@ -7,7 +7,6 @@ update, which needs no annotation from the user.
 """
 
 import functools
-import re
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -17,6 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from diamond.compiler.backend.compat import dce_jaxpr
+from diamond.compiler.parallelism.stages.block_paths import unstack_name
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import unstack_blocks
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.passes.analyze_optimizer import AbstractValue, ElementwiseAnalyzer
@@ -69,9 +69,6 @@ def mark_frozen(
         jax.tree_util.keystr(path, simple=True, separator="/"): index
         for index, (path, _) in enumerate(leaves)
     }
-    # Block 0 represents the stack. `check_elementwise` rejects optimizers that treat
-    # blocks differently.
-    first_block = f"{blocks_path}/0/" if is_stacked else f"{blocks_path}/"
 
     @functools.cache
     def trace_zeros(shape: tuple[int, ...], dtype: Any) -> Any:
@@ -79,7 +76,10 @@ def mark_frozen(
 
     marked_tensors = []
     for tensor in tensors:
-        index = indices[re.sub(f"^{blocks_path}/", first_block, tensor.path)]
+        # Block 0 represents the stack. `check_elementwise` rejects optimizers that
+        # treat blocks differently.
+        name = unstack_name(blocks_path, tensor.path) if is_stacked else tensor.path
+        index = indices[name]
         _, param = leaves[index]
         # An update counts as zero if it is the same expression as `jnp.zeros_like`.
         zeros_jaxpr = trace_zeros(param.shape, param.dtype)

@@ -28,6 +28,7 @@ from diamond.compiler.parallelism.features import INPUTS_KEY, shard_columns
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sequence import count_token_chunks
 from diamond.compiler.parallelism.sharding import shard_tensors
+from diamond.compiler.parallelism.stages.block_paths import unstack_name
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
     drop_padding,
     unstack_blocks,
@@ -289,7 +290,7 @@ def _trace_shapes(
             tensors, optimizer, unpadded, is_stacked=is_stacked, blocks_path=path
         )
     # This must follow `mark_frozen`, because frozen parameters may shard differently.
-    plan = replace(plan, tensors=shard_tensors(tensors, plan.axes))
+    plan = replace(plan, tensors=shard_tensors(tensors, plan.axes, task.whole_dims))
     device_batch = shard_columns(plan.axes, _shard_tokens(plan.axes, task, batch_shard))
     plan = place_tables(scheme, plan, task, device_batch)
     device_batch |= rows.make_routes_shape(plan, {})
@@ -375,11 +376,11 @@ def _replace_shapes(params: Any, tensors: Sequence[TensorSpec]) -> Any:
 def list_tensors(task: Task) -> tuple[TensorSpec, ...]:
     """Returns unsharded specs of the model's parameters, in pytree leaf order."""
     tensors = list(_flatten_to_specs(trace_init(task.init), task.dims))
-    blocks = f"{task.block_use.path}/"
     for index, tensor in enumerate(tensors):
         # All blocks of a stack are packed like the first.
-        first = tensor.path.replace(blocks, f"{blocks}0/", 1)
-        packing = task.packings.get(first if tensor.is_stacked else tensor.path)
+        path = tensor.path
+        first = unstack_name(task.block_use.path, path) if tensor.is_stacked else path
+        packing = task.packings.get(first)
         if packing and tensor.dtype == "uint8":
             ratio = math.prod(packing.unpack_shape(tensor.shape)) / tensor.elements
             tensors[index] = replace(tensor, values_per_byte=ratio)

@@ -13,6 +13,7 @@ import jax
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import find_member_axis
+from diamond.compiler.parallelism.stages.block_paths import split_block_name
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensors
 from diamond.compiler.plan import IN_HOST_MEMORY, Plan
@@ -119,8 +120,11 @@ class StreamedFootprint(OffloadedFootprint):
     def list_sampled(self, context: StepContext) -> list[list[int]]:
         """Returns those of each layer. The first block stands for all blocks."""
         layers, path = name_layers(context.plan), context.task.block_use.path
-        names = [name for name in layers if not name.startswith(f"{path}/")]
-        names = list(dict.fromkeys([*names, f"{path}/0"]))
+        places = [split_block_name(path, t.path) for t in context.plan.tensors]
+        pairs = list(zip(layers, places, strict=True))
+        names = [name for name, place in pairs if place is None]
+        names += [name for name, place in pairs if place and place[0] == 0]
+        names = list(dict.fromkeys(names))
         return [[i for i, x in enumerate(layers) if x == name] for name in names]
 
     def count_evaluation(

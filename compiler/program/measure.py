@@ -35,7 +35,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import (
     has_equal_strides,
     lift_blocks,
     list_first_rows,
-    lower_blocks,
+    lower_stack,
 )
 from diamond.compiler.parallelism.stages.ticks import run_and_select
 from diamond.compiler.parallelism.zero_gather import ZeroGather
@@ -321,7 +321,7 @@ def _measure_in_stages(
             lambda x: jnp.broadcast_to(x, (num_rows, *x.shape)), layers[BLOCKS]["0"]
         )
         return measure(
-            lower_blocks({**layers, BLOCKS: stack}, task.block_use.path), part
+            lower_stack({**layers, BLOCKS: stack}, task.block_use.path), part
         )
 
     one_block = {BLOCKS: jax.tree.map(lambda x: x[0, 0], chunks)}

@@ -43,7 +43,11 @@ from diamond.compiler.program.measure import (
 from diamond.compiler.step.context import StepContext, make_context
 from diamond.compiler.step.ensembles import make_measure
 from diamond.compiler.step.model_variables import join_trees
-from diamond.compiler.step.offload.sections import Sections, select_block
+from diamond.compiler.step.offload.sections import (
+    NoSectionsError,
+    Sections,
+    select_block,
+)
 from diamond.compiler.step.offload.step import OffloadedLowering
 from diamond.compiler.step.offload.turns import (
     DEVICE,
@@ -264,6 +268,8 @@ class StreamedExecutables(OffloadedExecutables):
 
 def cut_measure(plan: Plan, task: Task, batch: BatchShapes) -> tuple[Any, Any, Any]:
     """Returns the sections of an evaluation. Dim 1 of their `x` has any members."""
+    if obstacle := task.block_use.obstacle:
+        raise NoSectionsError(obstacle)
     path = task.block_use.path
     shapes = lift_blocks(trace_model(task), path)
     layers, num_blocks = select_block(shapes, 0), len(shapes[BLOCKS])

@@ -42,7 +42,11 @@ from diamond.compiler.parallelism.sharding import find_full_tensor
 from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
 from diamond.compiler.parallelism.zero import make_zero_group
 from diamond.compiler.parallelism.zero_compressed import make_compressed_reduce_scatter
-from diamond.compiler.parallelism.zero_gather import ZeroGather, are_blocks_alike
+from diamond.compiler.parallelism.zero_gather import (
+    ZeroGather,
+    are_blocks_alike,
+    are_layers_whole,
+)
 from diamond.compiler.plan import (
     MeshAxis,
     TableSpec,
@@ -81,7 +85,6 @@ from diamond.compiler.step.task import (
 )
 from diamond.compiler.step.weighted_loss import add_weight_factor, divide_logged_means
 from diamond.dsl import vocabulary
-from diamond.dsl.legality.layers import find_layer_problem
 
 Residuals = dict[str, Any]
 PipelineFn = Callable[[Params, Variables, Batch], tuple[Any, Params, Variables]]
@@ -178,7 +181,7 @@ class ShardedModel:
         """Whether ZeRO gathers each block's parameters inside the loop over blocks."""
         use = self.task.block_use
         is_looped = use.is_deep and not use.obstacle and self._are_blocks_alike
-        is_looped = is_looped and not find_layer_problem(use.path)
+        is_looped = is_looped and are_layers_whole(self.tensors, use.path)
         return is_looped and self.zero is not None and self.zero.stage == 3
 
     def order_gathers(self, function: Callable[..., Any]) -> Callable[..., Any]:

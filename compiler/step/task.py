@@ -217,13 +217,13 @@ class Predictions(NamedTuple):
 
 
 class BlockUse(NamedTuple):
-    """How a training loss uses the parameters under `blocks`.
+    """How a training loss uses the parameters of the model's blocks.
 
     Attributes:
         obstacle: Why `configure_loop` cannot replace them, or "" if it can.
         is_deep: Whether there are enough blocks for a loop.
         late: Other layers that are read only after the blocks.
-        path: Where the model has its blocks, such as `model/layers` in PyTorch.
+        path: Where the model has its blocks, such as `model/layers` (`block_paths.py`).
         number: How many they are, if the model can mark them (`LoopSettings`).
     """
 
@@ -338,6 +338,10 @@ class Task(NamedTuple):
             it, which may be mesh axes. The paths are as in `packings`.
         is_unpadded: Whether a parameter stays whole if the devices divide no dim of it.
             A run that began before format 7 has its exchanges' state in that layout.
+        layer_dims: The dim that counts the blocks, by the path of each stacked
+            parameter that ZeRO must shard along another, such as those of a `scan`.
+        route: Computes `function(model, params, batch)` from `(function, params,
+            batch)`, if the blocks of that `FunctionalModule` are found in its trace.
     """
 
     init: Callable[[jax.Array], Params]
@@ -380,6 +384,13 @@ class Task(NamedTuple):
     packings: Mapping[str, Packing] = {}
     is_unpadded: bool = False
     annotations: Mapping[str, tuple[tuple[str, ...], ...]] = {}
+    layer_dims: Mapping[str, int] = {}
+    route: Callable[..., Any] | None = None
+
+    @property
+    def whole_dims(self) -> Mapping[str, int]:
+        """The `layer_dims` that ZeRO does not shard, which an older run may do."""
+        return {} if self.is_unpadded else self.layer_dims
 
     @property
     def training_loss(self) -> Callable[[Params, Batch], Any]:

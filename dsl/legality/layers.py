@@ -50,8 +50,7 @@ def get_layer_name(path: str) -> str:
 def find_layer_problem(blocks_path: str) -> str:
     """Returns why the blocks at a path are not one layer each, or "" if they are.
 
-    ZeRO gathers whole layers and `offload` fetches them, so neither can take such
-    blocks one at a time.
+    `offload` fetches whole layers, so it cannot take such blocks one at a time.
 
     Example:
         >>> find_layer_problem("gpt2/h")

@@ -28,6 +28,9 @@ from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.backend.compat import dce_jaxpr, make_abstract_mesh
 from diamond.compiler.parallelism.layers.block_kinds import share_traces
 from diamond.compiler.parallelism.model_axes import UNSHARDED
+from diamond.compiler.parallelism.stages.block_paths import (
+    split_block_name,
+)
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     drop_blocks,
@@ -439,9 +442,13 @@ def _find_read(
         x = function.trace_input(batch)
     _, is_read = _trace_live(functools.partial(function, part), shapes, x, batch)
     flags = jax.tree.unflatten(jax.tree.structure((shapes, x, batch)), is_read)[0]
-    own = tuple(f"{function.path}/{index}/" for index in part.blocks)
+
+    def is_own(path: str) -> bool:
+        place = split_block_name(function.path, path)
+        return place is not None and place[0] in part.blocks
+
     by_path = flatten_mapping(flags, sep="/").items()
-    return frozenset(path for path, flag in by_path if flag or path.startswith(own))
+    return frozenset(path for path, flag in by_path if flag or is_own(path))
 
 
 def _assign_unread(parts: list[StagePart], params: set[str]) -> tuple[StagePart, ...]:

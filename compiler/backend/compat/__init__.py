@@ -14,6 +14,7 @@ from diamond.compiler.backend.compat.compilation import (
 from diamond.compiler.backend.compat.expressions import (
     read_expression as read_expression,
 )
+from diamond.compiler.backend.compat.jaxprs import JAXPR_TYPES as JAXPR_TYPES
 from diamond.compiler.backend.compat.jaxprs import (
     count_scan_operands as count_scan_operands,
 )

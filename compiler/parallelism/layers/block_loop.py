@@ -79,6 +79,8 @@ class LoopSettings(NamedTuple):
             for `replace_blocks`. It has, for each block, the first one that is like it.
         block_kind: The entry of those for `block_index`, if it is known. The index then
             only seeds random draws. This may be traced too.
+        block: The arrays of the block for `replace_blocks`. A model that stacks them
+            for a `scan` reads these, and not a row of its stacks.
     """
 
     is_enabled: bool = True
@@ -90,6 +92,7 @@ class LoopSettings(NamedTuple):
     marks_blocks: bool = False
     block_kinds: tuple[int, ...] = ()
     block_kind: Any = None
+    block: Tree = None
 
 
 _settings: ContextVar[LoopSettings | None] = ContextVar("block_loop", default=None)

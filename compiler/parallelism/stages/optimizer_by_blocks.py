@@ -14,6 +14,7 @@ import jax
 import optax
 
 from diamond.compiler.parallelism.optimizer_state import map_param_trees
+from diamond.compiler.parallelism.stages.block_paths import group_blocks, ungroup_blocks
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     lift_blocks,
@@ -69,8 +70,12 @@ def vmap_over_blocks(
         block = blocks[block_names[0]]
         return block if isinstance(block, dict) else _MaskedPerBlock()
 
-    expand_blocks = partial(map_blocks, expand, path=path)
-    collapse_blocks = partial(map_blocks, collapse, path=path)
+    def expand_blocks(tree: Tree) -> Tree:
+        return ungroup_blocks(map_blocks(expand, tree, path), path)
+
+    def collapse_blocks(tree: Tree) -> Tree:
+        return map_blocks(collapse, group_blocks(tree, path), path)
+
     make_axes = partial(_make_vmap_axes, path=path)
 
     def find_state_axes(state: Tree, params: Tree) -> Tree:
@@ -125,7 +130,8 @@ def unstack_blocks(params: Tree, num_blocks: int = 0, path: str = BLOCKS) -> Tre
     """
     num_blocks = num_blocks or count_rows(params, path)
     shapes = jax.eval_shape(partial(_take_first_block, path=path), params)
-    return map_blocks(lambda x: {str(i): x for i in range(num_blocks)}, shapes, path)
+    listed = map_blocks(lambda x: {str(i): x for i in range(num_blocks)}, shapes, path)
+    return ungroup_blocks(listed, path)
 
 
 def count_rows(params: Tree, path: str) -> int:

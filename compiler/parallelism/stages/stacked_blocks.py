@@ -28,11 +28,19 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.bottleneck import Bottlenecks
+from diamond.compiler.parallelism.stages.block_paths import (
+    RowFn,
+    group_blocks,
+    take_row,
+    ungroup_blocks,
+)
 from diamond.dsl.vocabulary import Pipeline, Scheme, Transformer
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.queries.stages import count_chunk_blocks, count_stage_blocks
 
 BLOCKS = "blocks"
+# While the blocks are lifted, this key has what else the model calls `blocks`.
+_DISPLACED = "blocks (displaced)"
 # The activation, and a scalar auxiliary loss if the block has one.
 BlockOutput = tuple[jax.Array, jax.Array | None]
 # The index in the model of the block in each row of a stack, or None for padding.
@@ -82,37 +90,60 @@ def drop_blocks(tree: Mapping[str, Any]) -> dict[str, Any]:
     return {name: subtree for name, subtree in tree.items() if name != BLOCKS}
 
 
-def lift_blocks(tree: Any, path: str) -> Any:
-    """Moves the blocks at `path` to the key `blocks`, where a Flax model has them.
+def lift_blocks(tree: Any, path: str, take: RowFn = take_row) -> Any:
+    """Moves the blocks at `path` to the key `blocks`, where built-in models have them.
 
-    A PyTorch model keeps its own names, and so has its blocks at a path such as
+    A user's model keeps its own names, and so has its blocks at a path such as
     `model/layers`. Code that runs blocks one at a time lifts them first, and calls
     `lower_blocks` before a tree goes back to the model or into the training state.
+    `take` gives a block its part of an array that the model stacks for a `scan`.
 
     Example:
         >>> lift_blocks({"model": {"layers": {"0": 1}, "norm": 2}}, "model/layers")
         {'model': {'norm': 2}, 'blocks': {'0': 1}}
     """
-    first, _, rest = path.partition("/")
-    if path == BLOCKS or not isinstance(tree, Mapping) or first not in tree:
+    if path == BLOCKS or not isinstance(tree, Mapping):
         return tree
-    others = {name: x for name, x in tree.items() if name != first}
-    inner = lift_blocks(tree[first], rest) if rest else {BLOCKS: tree[first]}
-    if not isinstance(inner, Mapping) or BLOCKS not in inner:
-        return tree
-    kept = drop_blocks(inner)
-    return others | ({first: kept} if kept else {}) | {BLOCKS: inner[BLOCKS]}
+    others, blocks = _remove(group_blocks(tree, path, take), path.split("/"))
+    lifted = {_DISPLACED if name == BLOCKS else name: x for name, x in others.items()}
+    return lifted if blocks is None else lifted | {BLOCKS: blocks}
+
+
+def _remove(tree: Any, keys: Sequence[str]) -> tuple[Any, Any]:
+    """Returns a tree without its subtree at `keys`, and that subtree or None."""
+    if not isinstance(tree, Mapping) or keys[0] not in tree:
+        return tree, None
+    others = {name: x for name, x in tree.items() if name != keys[0]}
+    if len(keys) == 1:
+        return others, tree[keys[0]]
+    kept, removed = _remove(tree[keys[0]], keys[1:])
+    if removed is None:
+        return tree, None
+    return others | ({keys[0]: kept} if kept else {}), removed
 
 
 def lower_blocks(tree: Any, path: str) -> Any:
     """Inverts `lift_blocks`."""
-    if path == BLOCKS or not isinstance(tree, Mapping) or BLOCKS not in tree:
+    return ungroup_blocks(lower_stack(tree, path), path)
+
+
+def lower_stack(tree: Any, path: str) -> Any:
+    """Inverts `lift_blocks` for a pipeline's tree, which has its stack at `path`."""
+    if path == BLOCKS or not isinstance(tree, Mapping):
         return tree
-    first, _, rest = path.partition("/")
-    inner = tree[BLOCKS]
-    if rest:
-        inner = lower_blocks({**tree.get(first, {}), BLOCKS: inner}, rest)
-    return drop_blocks(tree) | {first: inner}
+    others = drop_blocks(tree)
+    lowered = {BLOCKS if name == _DISPLACED else name: x for name, x in others.items()}
+    return (
+        _insert(lowered, path.split("/"), tree[BLOCKS]) if BLOCKS in tree else lowered
+    )
+
+
+def _insert(tree: Mapping[str, Any], keys: Sequence[str], subtree: Any) -> Any:
+    first, *rest = keys
+    return {
+        **tree,
+        first: _insert(tree.get(first, {}), rest, subtree) if rest else subtree,
+    }
 
 
 def map_blocks(function: Callable[[Any], Any], tree: Any, path: str = BLOCKS) -> Any:

@@ -16,6 +16,9 @@ import jax.numpy as jnp
 
 from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.parallelism.layers.precision import cast_floats
+from diamond.compiler.parallelism.stages.block_paths import (
+    split_block_name,
+)
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     drop_blocks,
@@ -76,7 +79,9 @@ def differentiate_by_blocks(
     """
     task, path = model.task, model.task.block_use.path
     leaves, treedef = jax.tree.flatten(params)
-    indices = select_block(jax.tree.unflatten(treedef, range(len(leaves))), 0, path)
+    _check_layers(model)
+    indices = lift_blocks(jax.tree.unflatten(treedef, range(len(leaves))), path)
+    block_indices, indices = indices[BLOCKS], select_block(indices, 0)
     params, kept = lift_blocks(params, path), lift_blocks(variables or {}, path)
     _check_blocks(model, params, kept)
     num_blocks, count = len(params[BLOCKS]), model.num_microbatches
@@ -165,7 +170,8 @@ def differentiate_by_blocks(
     for i in reversed(range(num_blocks)):
         (_, block), dy = revert_block(own[i], blocks[i], inputs[i], dy, batch)
         gradients[BLOCKS][str(i)] = reduce(block)[BLOCKS]
-        turns.append((dy, [f"{path}/{i}"]))
+        first_leaf = jax.tree.leaves(block_indices[str(i)])[0]
+        turns.append((dy, [get_layer_name(model.tensors[first_leaf].path)]))
     (_, early), _ = backward(embed, first, None, dy, batch)
     gradients |= reduce(early)
     gradients |= {n: jax.tree.map(jnp.add, gradients[n], shared[n]) for n in shared}
@@ -196,10 +202,24 @@ def make_section_loss(
     return compute_metrics
 
 
-def _check_blocks(model: ShardedModel, params: Params, variables: Variables) -> None:
+def _check_layers(model: ShardedModel) -> None:
+    """Raises `NoSectionsError` unless each block is one layer, which has one turn."""
     use = model.task.block_use
     if reason := use.obstacle or find_layer_problem(use.path):
         raise NoSectionsError(reason)
+    pairs = {
+        (get_layer_name(t.path), (split_block_name(use.path, t.path) or [None])[0])
+        for t in model.tensors
+    }
+    for layer, block in sorted(pair for pair in pairs if pair[1] is not None):
+        if sum(name == layer or index == block for name, index in pairs) > 1:
+            raise NoSectionsError(
+                f"it fetches `{layer}` at once, which is more or less than a block"
+            )
+
+
+def _check_blocks(model: ShardedModel, params: Params, variables: Variables) -> None:
+    use = model.task.block_use
     if not are_blocks_alike(model.tensors, use.path):
         raise NoSectionsError("the optimizer freezes them differently")
     if model.task.gathers_batch:

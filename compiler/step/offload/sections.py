@@ -189,7 +189,10 @@ class Sections:
 
         params = {**layers, BLOCKS: dict.fromkeys(self._names, layers[BLOCKS])}
         settings = self._settings._replace(
-            replace_blocks=replace, block_index=index, block_kind=kind
+            replace_blocks=replace,
+            block_index=index,
+            block_kind=kind,
+            block=layers[BLOCKS],
         )
         with configure_loop(settings):
             return self._function(lower_blocks(params, self._path), batch), marks

@@ -1,8 +1,9 @@
 """Legality rules for pipelining a user-defined module.
 
-A pipeline distributes a model's blocks over *stages*, one per index of a mesh axis. To
-be split in this way, a module must consist of `embed`, a list of identical `blocks`,
-and `head`. The runtime calls these rules once it has built the module.
+A pipeline distributes a model's blocks over *stages*, one per index of a mesh axis. A
+module that consists of `embed`, a list of identical `blocks`, and `head` is split into
+these parts. Any other model is cut from its trace. The runtime calls these rules once
+it has built the module.
 """
 
 from collections.abc import Iterator
@@ -50,7 +51,6 @@ class ModuleParts(NamedTuple):
 
     Attributes:
         name: Class name of the module.
-        missing_parts: Problems with `embed`, `blocks` or `head`, as phrases.
         blocks: For each block, the `(path, array type)` of each parameter.
         tied_paths: Pairs of paths that alias one parameter, at least one of them in a
             block.
@@ -58,7 +58,6 @@ class ModuleParts(NamedTuple):
     """
 
     name: str
-    missing_parts: tuple[str, ...] = ()
     blocks: tuple[tuple[tuple[str, str], ...], ...] = ()
     tied_paths: tuple[tuple[str, str], ...] = ()
     stray_paths: tuple[str, ...] = ()
@@ -81,9 +80,8 @@ def check_module_parts(scheme: Scheme, parts: ModuleParts) -> Iterator[Finding]:
     for axis, pipeline in iter_active_strategies(scheme, Pipeline):
         yield from _check_parts(parts, axis)
         yield from _check_equal_blocks(parts, axis)
-        if not parts.missing_parts:
-            name = f"`{parts.name}`"
-            yield from check_own_depth(scheme, axis, pipeline, len(parts.blocks), name)
+        name = f"`{parts.name}`"
+        yield from check_own_depth(scheme, axis, pipeline, len(parts.blocks), name)
 
 
 def check_own_depth(
@@ -107,18 +105,9 @@ def check_own_depth(
 
 
 def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
-    """Requires all three parts, with no stray parameters and none tied to a block."""
+    """Requires that no parameter is outside the parts, or tied to a block."""
     strategy = f"`pipeline over {axis.name}`"
     name = parts.name
-    if parts.missing_parts:
-        yield _report_bad_module(
-            axis,
-            f"{strategy} splits your model into `embed`, `blocks` and `head`, but "
-            f"{'; '.join(parts.missing_parts)}",
-            "a list `blocks` of identical modules between `embed` and `head`, and the "
-            f"call `{EXPECTED_CALL}`",
-            f"give the parts of `{name}` these names, or {USE_ZERO_ADVICE}",
-        )
     if parts.tied_paths:
         first, second = parts.tied_paths[0]
         yield _report_bad_module(
@@ -170,13 +159,16 @@ def allows_hosts(obstacle: str) -> bool:
     return all(obstacle.split("`")[::2] != x.split("`")[::2] for x in HostObstacle)
 
 
-def report_uncut(axis: Axis, reason: str) -> Finding:
-    """Returns the error about a PyTorch model that the mesh engine cannot cut."""
+def report_uncut(axis: Axis, reason: str, has_hosts: bool = True) -> Finding:
+    """Returns the error about a model whose trace the mesh engine cannot cut.
+
+    `has_hosts` is False if stages on hosts of their own would find no blocks in it.
+    """
     return _report_bad_module(
         axis,
         f"`pipeline over {axis.name}` cuts the model between its blocks, but {reason}",
         "a list of blocks with equal tensors, each applied to the one before",
-        f"{_USE_HOSTS}, or " * allows_hosts(reason) + USE_ZERO_ADVICE,
+        f"{_USE_HOSTS}, or " * (has_hosts and allows_hosts(reason)) + USE_ZERO_ADVICE,
     )
 
 

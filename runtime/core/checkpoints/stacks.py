@@ -9,7 +9,9 @@ A pipeline on the mesh engine stacks its blocks, in an order that depends on its
 Every other state has them separate. So has the checkpoint of a pipeline whose metadata
 says `"blocks": "separate"`. The optimizer's state, the variables and the average of the
 parameters follow the layout of the parameters. A model that has its blocks elsewhere
-than under `blocks`, as PyTorch's do, has that path in the metadata's `blocks_path`.
+than under `blocks`, as PyTorch's do, has that path in the metadata's `blocks_path`. If
+its blocks are no list, `blocks_map` has the place of each of their parameters, and the
+separate layout is the model's own, even if that stacks them for a `scan`.
 
 This module works with names and shapes alone. `regions.py` reads the values.
 """
@@ -20,6 +22,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from diamond.compiler.parallelism.stages.block_paths import (
+    BlockMap,
+    BlockParameter,
+    find_layer_dims,
+    split_block_name,
+    unstack_name,
+)
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     BlockOrder,
@@ -39,6 +48,8 @@ from diamond.runtime.core.checkpoints.reshard import get_state_prefix
 from diamond.runtime.failures import SetupError
 
 PATH_KEY = "blocks_path"
+MAP_KEY = "blocks_map"
+LAYER_DIMS_KEY = "layer_dims"  # It has `Task.layer_dims`, by which shards were cut.
 # These states are under `rules/`, but have no array for each parameter.
 _PREFIXES_WITHOUT_PARAMETERS = (f"rules/{SPIKES_KEY}", f"rules/{PERIOD_KEY}")
 
@@ -84,8 +95,36 @@ def read_stacking(meta: Meta, run_dir: Path) -> Stacking | None:
     fields = meta.get("fields", {})
     if meta.get(BLOCKS_KEY) == SEPARATE or find_pipeline(fields) is None:
         return None
-    scheme, path = read_saved_scheme(meta, run_dir), str(meta.get(PATH_KEY, BLOCKS))
+    scheme, path = read_saved_scheme(meta, run_dir), _read_path(meta)
     return find_stacking(scheme, fields.get("engine"), path)
+
+
+def describe_path(path: str, is_stacked: bool) -> Meta:
+    """Returns the metadata that say where a state has its blocks."""
+    if not isinstance(path, BlockMap):
+        return {} if path == BLOCKS else {PATH_KEY: path}
+    rows = [[[*map(list, x.places)], x.dim] for x in path.parameters]
+    return {PATH_KEY: str(path), MAP_KEY: rows} if is_stacked else {}
+
+
+def _read_path(meta: Meta) -> str:
+    path = str(meta.get(PATH_KEY, BLOCKS))
+    if MAP_KEY not in meta:
+        return path
+    try:
+        parameters = [
+            BlockParameter(
+                tuple(tuple(map(str, keys)) for keys in places),
+                None if dim is None else int(dim),
+            )
+            for places, dim in meta[MAP_KEY]
+        ]
+    except (TypeError, ValueError):
+        raise SetupError(
+            f"`{MAP_KEY}` in the checkpoint's manifest is damaged: delete that "
+            "checkpoint, or choose another output directory"
+        ) from None
+    return BlockMap(path, tuple(parameters))
 
 
 def _is_block_parameter(name: str, path: str) -> bool:
@@ -179,17 +218,25 @@ def view_separate(saved: Sequence[LeafRecord], stacking: Stacking | None) -> Vie
     if stacking is None:
         return {x.name: ArrayView(x, (Source(x.name),)) for x in saved}
     views, paths = {}, _collect_model_paths(saved)
-    order, dim = stacking.find_order(saved), stacking.dim
+    order, dim, path = stacking.find_order(saved), stacking.dim, stacking.path
+    rows = sorted((block, row) for row, block in enumerate(order) if block is not None)
+    layer_dims = find_layer_dims(path)
     for record in saved:
-        if parts := _split_at_blocks(record.name, paths, stacking.path):
-            shape = record.shape[:dim] + record.shape[dim + 1 :]
-            for row, block in enumerate(order):
-                if block is not None:
-                    name = f"{parts[0]}/{block}/{parts[1]}"
-                    own = LeafRecord(name, record.dtype, shape)
-                    views[name] = ArrayView(own, (Source(record.name, dim, row),))
-        elif not _depends_on_layout(record.name):
-            views[record.name] = ArrayView(record, (Source(record.name),))
+        before, stack, after = _split_at_model(record.name, paths)
+        if not stack.startswith(f"{path}/"):
+            if not _depends_on_layout(record.name):
+                views[record.name] = ArrayView(record, (Source(record.name),))
+            continue
+        shape = record.shape[:dim] + record.shape[dim + 1 :]
+        sources = {block: Source(record.name, dim, row) for block, row in rows}
+        if (first := unstack_name(path, stack)) in layer_dims:
+            at, name = dim + layer_dims[first], before + first + after
+            own = LeafRecord(name, record.dtype, (*shape[:at], len(rows), *shape[at:]))
+            views[name] = ArrayView(own, (*sources.values(),), at)
+            continue
+        for block, source in sources.items():
+            name = before + unstack_name(path, stack, block) + after
+            views[name] = ArrayView(LeafRecord(name, record.dtype, shape), (source,))
     return views
 
 
@@ -203,22 +250,37 @@ def view_stacked(
     """
     views = {name: x for name, x in separate.items() if not _depends_on_layout(name)}
     paths = _collect_model_paths(view.record for view in views.values())
-    stacks: dict[str, dict[str, ArrayView]] = {}
+    layer_dims = find_layer_dims(path)
+    stacks: dict[str, dict[int, ArrayView]] = {}
     for name, view in views.items():
-        if parts := _split_at_blocks(name, paths, path):
-            block, _, rest = parts[1].partition("/")
-            stacks.setdefault(f"{parts[0]}/{rest}", {})[block] = view
+        before, own, after = _split_at_model(name, paths)
+        if place := split_block_name(path, own):
+            blocks = stacks.setdefault(f"{before}{path}/{place[1]}{after}", {})
+            if own in layer_dims:
+                blocks.update(enumerate(_split_rows(view, dim + layer_dims[own])))
+            else:
+                blocks[place[0]] = view
     for name, blocks in stacks.items():
         records = {replace(view.record, name=name) for view in blocks.values()}
-        if len(records) > 1 or blocks.keys() != {str(x) for x in {*order} - {None}}:
+        if len(records) != 1 or blocks.keys() != {*order} - {None}:
             continue
         for view in blocks.values():
-            del views[view.record.name]
+            views.pop(view.record.name, None)
         [record] = records
         shape = (*record.shape[:dim], len(order), *record.shape[dim:])
-        rows = tuple(None if x is None else blocks[str(x)].sources[0] for x in order)
+        rows = tuple(None if x is None else blocks[x].sources[0] for x in order)
         views[name] = ArrayView(replace(record, shape=shape), rows, dim)
     return views
+
+
+def _split_rows(view: ArrayView, dim: int) -> list[ArrayView]:
+    """Returns each block's part of an array that the model stacks along `dim`."""
+    name, shape = view.record.name, view.record.shape
+    record = replace(view.record, shape=shape[:dim] + shape[dim + 1 :])
+    rows = [Source(name, dim, row) for row in range(sum(shape[dim : dim + 1]))]
+    return [
+        ArrayView(record, (x,)) for x in (rows if view.dim is None else view.sources)
+    ]
 
 
 def _depends_on_layout(name: str) -> bool:
@@ -238,10 +300,8 @@ def _collect_model_paths(records: Iterable[LeafRecord]) -> set[str]:
     return {path for field, _, path in parts if field in ("params", "variables")}
 
 
-def _split_at_blocks(
-    name: str, paths: Collection[str], blocks: str = BLOCKS
-) -> tuple[str, str] | None:
-    """Splits the name of an array of blocks after `blocks`. Others give None.
+def _split_at_model(name: str, paths: Collection[str]) -> tuple[str, str, str]:
+    """Returns the path within the model in an array's name, and the text around it.
 
     An optimizer's state has a parameter's path somewhere in its name. The word `blocks`
     may occur elsewhere too, such as in an optimizer's label or in the model's head, so
@@ -249,16 +309,15 @@ def _split_at_blocks(
 
     Example:
         >>> paths = {"blocks/w", "head/blocks/w"}
-        >>> _split_at_blocks("optimizer/blocks/mu/blocks/w", paths)
-        ('optimizer/blocks/mu/blocks', 'w')
-        >>> _split_at_blocks("optimizer/0/mu/head/blocks/w", paths) is None
-        True
+        >>> _split_at_model("optimizer/blocks/mu/blocks/w", paths)
+        ('optimizer/blocks/mu/', 'blocks/w', '')
+        >>> _split_at_model("optimizer/0/mu/head/blocks/w", paths)[1]
+        'head/blocks/w'
     """
     keys = name.split("/")
     for end in range(len(keys), 1, -1):
         for start in range(1, end):
-            if "/".join(keys[start:end]) in paths:
-                cut = start + len(blocks.split("/"))
-                parts = "/".join(keys[:cut]), "/".join(keys[cut:])
-                return parts if "/".join(keys[start:cut]) == blocks else None
-    return None
+            if (path := "/".join(keys[start:end])) in paths:
+                before = "/".join(keys[:start]) + "/"
+                return before, path, name.removeprefix(before + path)
+    return name, "", ""

@@ -1,7 +1,8 @@
 """Applies a model's `blocks`: unrolled or in a loop, and rematerialized.
 
-The built-in transformers and PyTorch's models call `apply_blocks`. Any other model has
-a `for` of its own, which `intercept_blocks` leads to the same function.
+The built-in transformers and PyTorch's models call `apply_blocks`. A user's list named
+`blocks` has a `for` of its own, which `intercept_blocks` leads to the same function.
+All other blocks are found in the model's trace (`traced_blocks.py`).
 """
 
 import contextlib

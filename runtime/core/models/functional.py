@@ -22,6 +22,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
 from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.parallelism.model_axes import ModelAxes
+from diamond.compiler.parallelism.stages.stacked_blocks import BlockOrder
 from diamond.compiler.step.task import BlockUse, Params
 from diamond.runtime.core.models.array_trees import (
     TreeParam,
@@ -71,13 +72,15 @@ class FunctionalModule(NamedTuple):
         variables: Functions that thread the variables through training, or None if the
             module has no variables.
         tables: The `/`-joined path of each `nnx.Embed`'s parameter.
-        num_blocks: The length of its list of modules `blocks`, or 0.
+        num_blocks: The number of its blocks, or 0 if none are known.
         block_use: What the step may do with them. `route_blocks` finds that out.
         shard: Builds one device's part of the model. None if only XLA can shard it.
         has_experts: Whether it has experts with a capacity or with a balance loss.
         frozen: The `/`-joined paths of parameters that the model itself has frozen.
         packings: The layout of each packed kernel, by its `/`-joined path.
         annotations: The result of `read_annotation` for each parameter, likewise.
+        router: Implements `route`, if the blocks are found in traces of the model.
+        block_order: The block in each row of a pipeline's stack, if it has one.
     """
 
     init: Callable[[jax.Array], Params]
@@ -94,6 +97,17 @@ class FunctionalModule(NamedTuple):
     frozen: frozenset[str] = frozenset()
     packings: Mapping[str, Packing] = {}
     annotations: Mapping[str, tuple[tuple[str, ...], ...]] = {}
+    router: Callable[..., Any] | None = None
+    block_order: BlockOrder = ()
+
+    def route(self, function: Callable[..., Any], params: Params, *args: Any) -> Any:
+        """Computes `function(model, params, *args)`, with the blocks as the step asks.
+
+        The function rebuilds the module from the `model` and the `params` that it gets.
+        """
+        if self.router is None:
+            return function(self, params, *args)
+        return self.router(self, function, params, *args)
 
     def apply(self, params: Params, *inputs: Any) -> Any:
         """Calls the module that `merge` rebuilds."""

@@ -12,9 +12,11 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.parallelism.layers.block_loop import get_loop_settings
+from diamond.compiler.parallelism.stages.block_paths import group_blocks, ungroup_blocks
 from diamond.compiler.parallelism.stages.stacked_blocks import BlockOrder, map_blocks
 from diamond.compiler.plan import LAYERS
-from diamond.compiler.step.task import Params
+from diamond.compiler.step.task import BlockUse, Params
 from diamond.runtime.core.models.functional import FunctionalModule
 from diamond.runtime.core.models.variables import VariableFunctions
 
@@ -26,12 +28,23 @@ def with_stacked_blocks(model: FunctionalModule, order: BlockOrder) -> Functiona
     `merge` and `export` restore the original layout.
 
     Args:
-        model: A model with a list `blocks` of identically shaped blocks.
+        model: A model with identically shaped blocks.
         order: The model's block index for each row of the stack, or None for padding.
     """
     path = model.block_use.path
-    stack = partial(map_blocks, partial(_stack_blocks, order), path=path)
-    unstack = partial(map_blocks, partial(_unstack_blocks, order), path=path)
+
+    def stack(tree: Params) -> Any:
+        return map_blocks(partial(_stack_blocks, order), group_blocks(tree, path), path)
+
+    def unstack(tree: Params) -> Any:
+        listed = map_blocks(partial(_unstack_blocks, order), tree, path)
+        return ungroup_blocks(listed, path)
+
+    def route(stacked: Any, function: Any, params: Params, *args: Any) -> Any:
+        # The stages train with parts of their own, but an evaluation cuts this model.
+        if get_loop_settings().replace_blocks is None:
+            return function(stacked, params, *args)
+        return model.route(function, unstack(params), *args)
 
     def stack_dims(blocks: Params) -> Any:
         # The logical dim name `LAYERS` marks the dim that the pipeline axis shards.
@@ -42,11 +55,15 @@ def with_stacked_blocks(model: FunctionalModule, order: BlockOrder) -> Functiona
         )
 
     variables = model.variables
+    dims = group_blocks(model.dims, path, lambda x, dim, _: x[:dim] + x[dim + 1 :])
     return model._replace(
         init=lambda key: stack(model.init(key)),
         merge=lambda params: model.merge(unstack(params)),
         export=lambda params: model.export(unstack(params)),
-        dims=map_blocks(stack_dims, model.dims, path),
+        dims=map_blocks(stack_dims, dims, path),
+        block_use=BlockUse(path=path),
+        router=route if model.router else None,
+        block_order=order,
         variables=variables and _stack_variables(variables, stack, unstack, path),
     )
 

@@ -98,7 +98,11 @@ class ReferenceEngine:
         # Check the original task, because `self.task` may have placeholder variables.
         self._has_variables = task.variables is not None
         sharding = make_replica_sharding(
-            scheme, task.dims, task.tables, may_pad=not task.is_unpadded
+            scheme,
+            task.dims,
+            task.tables,
+            may_pad=not task.is_unpadded,
+            whole_dims=task.whole_dims,
         )
         mask = task.optimizer_traits.mask_trained
         leaves = walk_leaves(mask(task.abstract_params()) if mask else {})

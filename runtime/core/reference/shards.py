@@ -64,6 +64,7 @@ class ReplicaSharding:
         zero_order: ZeRO's axes with their sizes, by whose ranks it numbers its shards
             row-major. That of `expert` has the name `EXPERT_AXIS`.
         may_pad: Whether a dim that the devices do not divide may be split.
+        whole_dims: A dim that ZeRO does not split, by the paths of some leaves.
     """
 
     num_stages: int = 1
@@ -76,6 +77,7 @@ class ReplicaSharding:
     by_rows: tuple[str, ...] = ()
     zero_order: tuple[tuple[str, int], ...] = ()
     may_pad: bool = True
+    whole_dims: Mapping[str, int] = field(default_factory=dict)
 
     @property
     def grid(self) -> tuple[int, ...]:
@@ -149,9 +151,10 @@ class ReplicaSharding:
             split(names.index("features"), self.feature_size, feature_rank)
         # ZeRO subdivides the result, although its axis precedes `tensor` in the grid.
         count, rank = self._find_zero_shard(zero_rank, expert_rank, "expert" in names)
-        dims = [dim for dim, n in enumerate(sizes) if n % count == 0]
+        free = [dim for dim in range(len(sizes)) if dim != self.whole_dims.get(path)]
+        dims = [dim for dim in free if sizes[dim] % count == 0]
         if not dims and self.may_pad and math.prod(sizes) >= 256:
-            dims = [dim for dim, n in enumerate(sizes) if n == shape[dim]]
+            dims = [dim for dim in free if sizes[dim] == shape[dim]]
         if dims:
             growth = {d: count * math.ceil(sizes[d] / count) / sizes[d] for d in dims}
             least = [dim for dim in dims if growth[dim] == min(growth.values())]
@@ -232,6 +235,7 @@ def make_replica_sharding(
     tables: Sequence[str] = (),
     *,
     may_pad: bool = True,
+    whole_dims: Mapping[str, int] = {},
 ) -> ReplicaSharding:
     """Returns the sharding implied by a scheme's parallelism strategies.
 
@@ -241,6 +245,7 @@ def make_replica_sharding(
             if the model does not name its dims.
         tables: The paths of the model's embedding tables.
         may_pad: As in `ReplicaSharding`.
+        whole_dims: Likewise.
     """
     zero_order = _order_zero_axes(scheme)
     dense = getattr(find_strategy(scheme, Rows), "exclude", ("*",))
@@ -255,6 +260,7 @@ def make_replica_sharding(
         by_rows=tuple(t for t in tables if not any(fnmatchcase(t, p) for p in dense)),
         zero_order=zero_order,
         may_pad=may_pad,
+        whole_dims=whole_dims,
     )
 
 

@@ -13,6 +13,8 @@ more regularly the code uses them, the more Diamond can do:
 
 `route_blocks` tries the loop first, if the run would gain from one, and falls back to
 calling the blocks one by one. Stages on hosts of their own need no more than that.
+
+A model without such a list has its blocks found in its trace (`block_search.py`).
 """
 
 from collections.abc import Callable, Sequence
@@ -75,6 +77,8 @@ def route_blocks(
     Raises:
         ValueError: If `remat` would have no effect.
     """
+    if model.router is not None:  # `block_search.py` has found the blocks.
+        return model
     if train.remat != "none" and not model.num_blocks:
         raise ValueError(f"`remat` finds no blocks in the model: {_ADVICE}")
     wants_loop = is_looped(model.num_blocks, train.remat)

@@ -107,7 +107,7 @@ def build_task(
     # Users get the module as they wrote it.
     merge = evaluating()(functools.partial(_merge_measured, model))
     model = route_blocks(model, objective, train, shapes, cuts_blocks=cuts_blocks)
-    make_loss = functools.partial(_make_training_loss, model, objective)
+    make_loss = functools.partial(make_training_loss, model, objective)
     task = Task(
         init=widen_init(model.init) if train.precision == "fp64" else model.init,
         loss=make_loss(UNSHARDED),
@@ -126,6 +126,7 @@ def build_task(
         optimizer_traits=traits,
         packings=model.packings,
         annotations=model.annotations,
+        route=model.route if model.router else None,
     )
     if not objective.accepts_shards:
         return _add_user_loss(task, train, model, objective)
@@ -143,15 +144,17 @@ def _merge_measured(model: FunctionalModule, params: Params) -> Any:
     return _select_shard(model, get_measured_axes()).merge(params)
 
 
-def _make_training_loss(
+def make_training_loss(
     model: FunctionalModule, objective: Objective, axes: ModelAxes
 ) -> Callable[[Params, Batch], Any]:
     """Returns one device's loss as a function of its parameter shards."""
     shard, casts = _select_shard(model, axes), objective.casts
 
+    def compute(model: FunctionalModule, params: Params, batch: Batch) -> Any:
+        return objective.compute(model.merge(params), casts.batch(batch), axes)
+
     def loss(params: Params, batch: Batch) -> Any:
-        module = shard.merge(casts.params(params))
-        value = objective.compute(module, casts.batch(batch), axes)
+        value = shard.route(compute, casts.params(params), batch)
         return jax.tree.map(casts.loss, value)
 
     return loss
@@ -175,8 +178,12 @@ def _add_scheme_loss(
     def apply(
         params: Params, batch: Batch, may_factor: bool = False
     ) -> tuple[Any, dict[str, jax.Array]]:
+        def compute(model: FunctionalModule, params: Params, x: Any) -> Any:
+            return apply_with_metrics(_merge_measured(model, params), x, may_factor)
+
         params, x = casts.params(params), casts.inputs(unflatten_batch(inputs, batch))
-        return apply_with_metrics(_merge_measured(model, params), x, may_factor)
+        outputs, metrics = model.route(compute, params, x)
+        return outputs, metrics
 
     def predict(params: Params, batch: Batch) -> Any:
         return apply(params, batch)[0]
@@ -247,9 +254,12 @@ def _add_user_loss(
 ) -> Task:
     user_loss, casts = objective.loss(UNSHARDED), objective.casts
 
+    def compute(model: FunctionalModule, params: Params, batch: Batch) -> Any:
+        return user_loss(prepare_evaluation(_merge_measured(model, params)), batch)
+
     def loss(params: Params, batch: Batch) -> Any:
         batch = widen_to_fp64(batch) if train.precision == "fp64" else batch
-        return user_loss(prepare_evaluation(_merge_measured(model, params)), batch)
+        return model.route(compute, params, batch)
 
     training_loss = loss_in_bf16(loss, casts) if train.precision == "bf16" else loss
 
@@ -274,21 +284,25 @@ def _describe_variables(
         statistics_axes: tuple[str, ...], axes: ModelAxes = UNSHARDED
     ) -> Callable[[Params, Params, Batch], Any]:
         """Builds the stateful loss. It pools statistics over `statistics_axes`."""
-        shard_fns = _select_shard(model, axes).variables
-        assert shard_fns is not None
 
-        def training_loss(params: Params, variables: Params, batch: Batch) -> Any:
-            """Returns the loss in training mode and the updated variables."""
-            examples = dict(batch)
+        def compute(
+            shard: FunctionalModule, params: Params, variables: Params, batch: Batch
+        ) -> Any:
+            assert shard.variables is not None
+            examples, fns = dict(batch), shard.variables
             # Dropout is keyed by each example's index in the global batch, so that
             # masks do not depend on how the batch is sharded.
             example_indices = examples.pop(EXAMPLE_INDICES)
-            module = shard_fns.merge(
-                casts.params(params), variables, example_indices, statistics_axes
-            )
+            module = fns.merge(params, variables, example_indices, statistics_axes)
             value = objective.compute(module, casts.batch(examples), axes)
             # The value may be a pytree: a `Mean`, or a pair (loss, aux).
-            return jax.tree.map(casts.loss, value), shard_fns.read(module, variables)
+            return jax.tree.map(casts.loss, value), fns.read(module, variables)
+
+        shard = _select_shard(model, axes)
+
+        def training_loss(params: Params, variables: Params, batch: Batch) -> Any:
+            """Returns the loss in training mode and the updated variables."""
+            return shard.route(compute, casts.params(params), variables, batch)
 
         return training_loss
 

@@ -18,13 +18,12 @@ from typing import Any, TypeAlias
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 import optax
 from flax.nnx.traversals import flatten_mapping
 
 from diamond.compiler.optimizers.muon.matrices import format_path
+from diamond.compiler.parallelism.stages.block_paths import join_block_name
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
-    count_rows,
     unstack_blocks,
 )
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_blocks
@@ -66,17 +65,13 @@ class ParamGroups:
         if model.frozen and all(group.frozen for [group] in self._groups.values()):
             raise ValueError("all parameters are frozen: set `requires_grad` on some")
         if num_stacked:
-            num_rows = count_rows(params, at)
-            rows = model.export(jax.tree.map(lambda _: np.arange(num_rows), params))
-            rows = lift_blocks(rows, at)[BLOCKS]
-            blocks = {int(jax.tree.leaves(x)[0]): i for i, x in rows.items()}
             # A row of padding is never read, so the first block's group will do for it.
-            order = [blocks.get(row, 0) for row in range(num_rows)]
+            order = [block or 0 for block in model.block_order]
             for name in flatten_mapping(lift_blocks(params, at)[BLOCKS], sep="/"):
                 self._add_stack(at, name, order)
 
     def _add_stack(self, at: str, name: str, order: list[int]) -> None:
-        groups = [self._groups[f"{at}/{index}/{name}"][0] for index in order]
+        groups = [self._groups[join_block_name(at, index, name)][0] for index in order]
         self._groups[f"{at}/{name}"] = groups
         raise_findings(check_stack(self._train, at, name, groups))
 

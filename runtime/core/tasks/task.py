@@ -2,8 +2,8 @@
 
 A scheme is the user's training configuration. A task is its model, loss and optimizer
 as pure functions that are independent of devices, ready for the compiler to distribute.
-There are three cases: a built-in model, a user-defined NNX module, and a user-defined
-module that must be split into pipeline stages.
+There are three cases: a built-in model, a user-defined model, and a user-defined model
+that must be split into pipeline stages, by its parts or else by its trace.
 """
 
 from dataclasses import replace
@@ -14,22 +14,25 @@ from flax import nnx
 
 from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.parallelism.model_axes import UNSHARDED, find_model_axes
+from diamond.compiler.parallelism.stages.block_paths import find_layer_dims
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     order_saved_blocks,
     order_stacked_blocks,
 )
 from diamond.compiler.passes.begin_plan import make_mesh_axes
-from diamond.compiler.passes.trace_task import assign_dim_names
+from diamond.compiler.passes.trace_task import assign_dim_names, list_tensors
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.offload.sections import NoSectionsError
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.legality.finding import LegalityError, raise_findings
 from diamond.dsl.legality.parallelism.pipeline_module import (
+    ModuleParts,
     check_module_parts,
     check_own_depth,
     report_uncut,
 )
-from diamond.dsl.vocabulary.parallelism import Pipeline
+from diamond.dsl.vocabulary.compression import NoCompression
+from diamond.dsl.vocabulary.parallelism import Pipeline, Rows, Zero
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.queries.stages import count_chunk_blocks, count_stage_blocks
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
@@ -41,10 +44,11 @@ from diamond.runtime.core.models.frozen_base import narrow_base
 from diamond.runtime.core.models.functional import select_submodule
 from diamond.runtime.core.models.modes import evaluating
 from diamond.runtime.core.models.stacked import with_stacked_blocks
-from diamond.runtime.core.tasks.build_task import build_task
+from diamond.runtime.core.tasks.block_search import find_blocks
+from diamond.runtime.core.tasks.build_task import build_task, make_training_loss
 from diamond.runtime.core.tasks.built_in import make_built_in_task
 from diamond.runtime.core.tasks.losses import LossFn
-from diamond.runtime.core.tasks.objective import make_objective
+from diamond.runtime.core.tasks.objective import Objective, make_objective
 from diamond.runtime.core.tasks.planned_dims import name_planned_dims
 from diamond.runtime.core.tasks.stages import make_stage_parts
 from diamond.runtime.core.tasks.targets import balance_classes
@@ -123,21 +127,58 @@ def make_task(
     else:
         # This only looks for buffers, and hundreds of adapters are slow to build.
         objective = make_objective(scheme.train, loss, inputs, model=unadapted)
+        full = _prepare_model(scheme, model, objective, shapes, cuts_blocks)
         task = build_task(
             scheme.train,
-            functionalize(model),
+            full,
             objective,
             optimizer,
             inputs=inputs,
             shapes=shapes,
             cuts_blocks=cuts_blocks,
         )
+        if _gathers_parameters(scheme):
+            task = task._replace(layer_dims=find_layer_dims(full.block_use.path))
     if model is not None:
         task = assign_dim_names(scheme, name_planned_dims(scheme, model, task))
     task = expose_optimizer(task, scheme, cuts_blocks=cuts_blocks)
     # Federated averaging can weight each site (data owner) by its number of examples.
     sites = data.counts if isinstance(data, SiteDataset) else ()
     return task._replace(site_examples=tuple(site.num_train for site in sites))
+
+
+def _is_torch(model: nnx.Module | ModuleFactory) -> bool:
+    """Returns whether a model is PyTorch's, whose graph says where its blocks are."""
+    return inspect_module(model, lambda module: hasattr(module, "locate_blocks"))
+
+
+def _gathers_parameters(scheme: Scheme) -> bool:
+    return any(zero.stage == 3 for _, zero in iter_active_strategies(scheme, Zero))
+
+
+def _prepare_model(
+    scheme: Scheme,
+    model: nnx.Module | ModuleFactory,
+    objective: Objective,
+    shapes: BatchShapes | None,
+    cuts_blocks: bool,
+) -> FunctionalModule:
+    """Returns a model as functions, with its blocks if the scheme has use for them."""
+    full, train = functionalize(model), scheme.train
+    moves_blocks = train.offload == "parameters" or cuts_blocks
+    needs_blocks = moves_blocks or train.remat != "none"
+    if full.num_blocks or not (needs_blocks or _gathers_parameters(scheme)):
+        return full
+    # The step of `rows` collects what the model looks up, which a trace would hide.
+    if shapes is None or any(iter_active_strategies(scheme, Rows)) or _is_torch(model):
+        return full
+    try:
+        return find_blocks(full, objective, shapes, train.remat, moves_blocks)
+    except Exception:
+        # ZeRO also works without blocks, and later checks explain the user's mistakes.
+        if needs_blocks:
+            raise
+        return full
 
 
 def _make_pipeline_task(
@@ -152,24 +193,73 @@ def _make_pipeline_task(
     """Builds the task of a user-defined model that is split into pipeline stages."""
     if shapes is None:
         raise ValueError("pipelining a user-defined model needs the batch's `shapes`")
-    train, (axis, strategy) = scheme.train, pipeline
-    objective = make_objective(train, loss, inputs, model=model)
-    if inspect_module(model, lambda module: hasattr(module, "locate_blocks")):
-        full, name = functionalize(model), "the model"
-        # The stages recompute their own blocks.
-        plain = replace(train, remat="none")
-        whole = build_task(
-            plain, full, objective, optimizer, 0, inputs, shapes, cuts_blocks=True
-        )
+    objective = make_objective(scheme.train, loss, inputs, model=model)
+    arguments = scheme, pipeline, model, objective, optimizer, shapes, inputs
+    is_torch, refusal = _is_torch(model), None
+    described = None if is_torch else inspect_module(model, describe_parts)
+    if described is not None:
         try:
-            parts = make_section_parts(whole, full.num_blocks, train.remat, shapes)
-        except NoSectionsError as error:
-            raise LegalityError((report_uncut(axis, error.reason),)) from None
-        raise_findings(check_own_depth(scheme, axis, strategy, full.num_blocks, name))
-        stacked, chunk_blocks = _stack_blocks(scheme, strategy, full, name)
-        task = build_task(train, stacked, objective, optimizer, full.num_blocks, inputs)
-        return task._replace(pipeline_parts=lambda *_: parts, stage_blocks=chunk_blocks)
-    described = inspect_module(model, describe_parts)
+            return _split_parts(*arguments, described)
+        except (ValueError, LegalityError) as error:
+            # These two codes are about code beside the parts, which a trace keeps.
+            findings = error.findings if isinstance(error, LegalityError) else ()
+            if any(x.code not in ("D123", "D125") for x in findings):
+                raise
+            refusal = error
+    try:
+        return _cut_trace(*arguments, is_torch)
+    except NoSectionsError as error:
+        finding = report_uncut(pipeline[0], error.reason, has_hosts=is_torch)
+        raise refusal or LegalityError((finding,)) from None
+
+
+def _cut_trace(
+    scheme: Scheme,
+    pipeline: tuple[Axis, Pipeline],
+    model: nnx.Module | ModuleFactory,
+    objective: Objective,
+    optimizer: optax.GradientTransformation | None,
+    shapes: BatchShapes,
+    inputs: Template,
+    is_torch: bool,
+) -> Task:
+    """Builds a pipeline's task from the loss's trace, or raises `NoSectionsError`."""
+    train, (axis, strategy) = scheme.train, pipeline
+    full, name = functionalize(model), "the model"
+    # The stages recompute their own blocks.
+    plain = replace(train, remat="none")
+    full = full if is_torch else find_blocks(full, objective, shapes, "none")
+    whole = build_task(
+        plain, full, objective, optimizer, 0, inputs, shapes, cuts_blocks=True
+    )
+    stateless = make_training_loss(full, objective, UNSHARDED)
+    # A codec encodes a message by tokens, which several arrays in one would not have.
+    may_pack = not is_torch and isinstance(strategy.compression, NoCompression)
+    parts = make_section_parts(
+        whole, stateless, full.num_blocks, train.remat, shapes, may_pack
+    )
+    raise_findings(check_own_depth(scheme, axis, strategy, full.num_blocks, name))
+    stacked, chunk_blocks = _stack_blocks(scheme, strategy, full, name)
+    task = build_task(train, stacked, objective, optimizer, full.num_blocks, inputs)
+    if not is_torch and any(iter_active_strategies(scheme, Zero)):
+        # The optimizer is mapped over the rows, so all stacks must keep as many.
+        stacks = (x.path for x in list_tensors(task) if x.is_stacked)
+        task = task._replace(layer_dims=dict.fromkeys(stacks, 0))
+    return task._replace(pipeline_parts=lambda *_: parts, stage_blocks=chunk_blocks)
+
+
+def _split_parts(
+    scheme: Scheme,
+    pipeline: tuple[Axis, Pipeline],
+    model: nnx.Module | ModuleFactory,
+    objective: Objective,
+    optimizer: optax.GradientTransformation | None,
+    shapes: BatchShapes,
+    inputs: Template,
+    described: ModuleParts,
+) -> Task:
+    """Builds a pipeline's task from the attributes `embed`, `blocks` and `head`."""
+    train, (axis, strategy) = scheme.train, pipeline
     raise_findings(check_module_parts(scheme, described))
     module = split_module(model, described)
     if problem := inspect_module(model, find_unsupported_variable):

@@ -26,8 +26,14 @@ from diamond.compiler.optimizers.build import (
     build_optimizer_for,
     build_schedule,
     check_mask,
+    make_mask_fn,
 )
 from diamond.compiler.optimizers.muon.matrices import describe_muon
+from diamond.compiler.parallelism.stages.block_paths import (
+    BlockMap,
+    find_layer_dims,
+    group_blocks,
+)
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
     unstack_blocks,
     vmap_over_blocks,
@@ -91,7 +97,16 @@ def make_optimizer(
         )
     # A user's optimizer is written for separate blocks, so it is applied to each row of
     # the stacked arrays by itself. The same is done when `adapt` trains LoRA adapters.
-    is_by_blocks = num_stacked and (is_opaque or train.adapt) and not joins_shards
+    # A `mask` too needs the model's names, which the stack of a `BlockMap` lacks.
+    is_renamed = isinstance(path, BlockMap)
+    is_by_blocks = num_stacked and (is_opaque or train.adapt or is_renamed)
+    is_by_blocks = is_by_blocks and not joins_shards
+    if num_stacked and joins_shards and find_layer_dims(path):
+        raise ValueError(
+            "`pipeline` separates the blocks that the model stacks for a `scan`, "
+            f"whereas `muon` updates each stack as one array{NOT_BUILT}: use `zero`, "
+            "or another optimizer"
+        )
 
     def adapt(optimizer: Optimizer) -> Optimizer:
         if not is_lookahead(optimizer):
@@ -147,6 +162,8 @@ def make_optimizer(
             call,
             unstack_blocks(params, num_stacked, path) if is_by_blocks else params,
         )
+        if is_by_blocks and is_renamed:
+            _check_alike(call, unstack_blocks(params, num_stacked, path), path)
     if is_opaque:
         check_user_optimizer(optimizer, params)
     mask_trained = functools.partial(groups.map, lambda group: not group.frozen)
@@ -159,6 +176,19 @@ def make_optimizer(
         is_elementwise=not is_opaque and NOT_ELEMENTWISE.keys().isdisjoint(names),
         for_settings=lambda x: make_optimizer(x, model, override, num_stacked)[0],
     )
+
+
+def _check_alike(call: Call, params: Any, path: str) -> None:
+    """Raises `ValueError` if an optimizer's `mask` tells the blocks apart."""
+    if (mask := dict(call.arguments).get("mask")) is None:
+        return
+    flags = group_blocks(make_mask_fn(str(mask))(params), path, lambda x, *_: x)
+    first, *rest = flags[path].values()
+    if any(block != first for block in rest):
+        raise ValueError(
+            f'`pipeline` applies one update rule to all blocks, but `mask = "{mask}"` '
+            f"of `{call.name}` matches only some: treat them alike, or use `zero`"
+        )
 
 
 def expose_optimizer(task: Task, scheme: Scheme, *, cuts_blocks: bool = False) -> Task:

@@ -31,6 +31,7 @@ from diamond.runtime.base.processes.arrays import gather_to_host
 from diamond.runtime.base.storage.run_layout import PADDED, RunDirectory
 from diamond.runtime.core.checkpoints.compatibility import is_resharded
 from diamond.runtime.core.checkpoints.identity import Meta
+from diamond.runtime.core.checkpoints.stacks import LAYER_DIMS_KEY
 from diamond.runtime.core.data import Batch, Dataset
 from diamond.runtime.core.reference import ReferenceEngine
 from diamond.runtime.core.reference.state import ReferenceState
@@ -124,7 +125,10 @@ class MeshEngine(Backend):
             replicas=saved_scheme.replicas,
             hardware=(),
         )
-        task = program.task._replace(is_unpadded=PADDED not in saved)
+        task = program.task._replace(
+            is_unpadded=PADDED not in saved,
+            layer_dims=dict(saved.get(LAYER_DIMS_KEY, {})),
+        )
         task = assign_dim_names(scheme, task)
         return plan_scheme(scheme, task, program.executables.batch_shapes), program.plan
 

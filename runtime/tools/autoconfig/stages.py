@@ -17,6 +17,7 @@ from diamond.compiler.actors.stages.estimates import StageEstimate, StageEstimat
 from diamond.compiler.actors.stages.program import make_stage_scheme
 from diamond.compiler.cost.machine import Engine, Machine
 from diamond.compiler.cost.money import CHIPS_PER_HOST
+from diamond.compiler.parallelism.stages.block_paths import split_block_name
 from diamond.compiler.passes import replan
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.passes.count_memory import count_bytes
@@ -180,8 +181,9 @@ class StageTraces:
     def count_block_bytes(self, hosted: HostedPipeline) -> int:
         """Returns the bytes of the parameters of the model's first block."""
         task = self._get_session(hosted).task
-        prefix = f"{task.block_use.path}/0/"
-        return sum(t.nbytes for t in list_tensors(task) if t.path.startswith(prefix))
+        path, tensors = task.block_use.path, list_tensors(task)
+        places = ((t, split_block_name(path, t.path)) for t in tensors)
+        return sum(t.nbytes for t, place in places if place and place[0] == 0)
 
     def _get_session(self, hosted: HostedPipeline) -> Session:
         key = replan.make_layout_key(hosted.join_stages())

@@ -41,6 +41,7 @@ from tests.helpers.modules import (
     staged_scheme,
     tokens_at,
 )
+from tests.helpers.own_blocks import assert_close
 
 TERMS = {
     "gpipe": Pipeline("gpipe", microbatches=2),
@@ -236,19 +237,12 @@ def refused(
     )
 
 
-class NoHead(nnx.Module):
+class Shallow(nnx.Module):
     def __init__(self, rngs: nnx.Rngs) -> None:
-        self.embed = nnx.Linear(WIDTH, WIDTH, rngs=rngs)
-        self.blocks = nnx.Linear(WIDTH, WIDTH, rngs=rngs)
+        self.blocks = Mlp(rngs)
 
     def __call__(self, x: jax.Array) -> jax.Array:
-        return self.blocks(self.embed(x))
-
-
-class Matrix(Ladder):
-    def __init__(self, rngs: nnx.Rngs) -> None:
-        super().__init__(rngs)
-        self.embed = nnx.Param(jnp.ones((WIDTH, WIDTH)))
+        return self.blocks(x)
 
 
 class OneBlock(Ladder):
@@ -314,23 +308,13 @@ class Narrowing(Mlp):
         return super().__call__(jnp.broadcast_to(x, (2, WIDTH)))[:1]
 
 
-@pytest.mark.fast_cases("NoHead", "Twice")
+@pytest.mark.fast_cases("Shallow", "Wider")
 @pytest.mark.parametrize(
     ("model", "code", "words"),
     [
-        (
-            NoHead,
-            "D123",
-            "`blocks` of `NoHead` is a `Linear`, expected a list of modules",
-        ),
-        (NoHead, "D123", "`NoHead` has no `head`"),
-        (Matrix, "D123", "`embed` of `Matrix` is a `Param`, expected a module"),
+        (Shallow, "D123", "it has no repeated layers"),
         (OneBlock, "D123", "`blocks/0/up/bias` and `blocks/1/up/bias`"),
         (Between, "D123", "`head/bias` and `blocks/1/down/bias`"),
-        (Outside, "D123", "`scale` of `Outside` is outside the parts"),
-        (Twice, "D123", "the outputs differ for the same inputs"),
-        (Backwards, "D123", "the outputs differ for the same inputs"),
-        (Depths, "D123", "the outputs differ for the same inputs"),
         (Wider, "D124", "`blocks/1/down/kernel` is float32[24, 8]"),
         (Summing, "D124", "maps float64[2, 8] to float64[1, 8]"),
         (functools.partial(Ladder, blocks=3), "D101", "3 blocks cannot be spread"),
@@ -387,17 +371,30 @@ def mapped(model: Any, batch: Any) -> jax.Array:
     return jnp.mean((jax.vmap(model)(batch["x"]) - batch["y"]) ** 2)
 
 
-@pytest.mark.fast_cases("decayed")
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("model", "loss"),
+    [
+        *((model, squares) for model in (Outside, Twice, Backwards, Depths)),
+        *((Ladder, loss) for loss in (decayed, prying, doubled, mapped, within)),
+    ],
+)
+def test_other_code_is_kept_by_cutting_the_trace(model: Any, loss: Any) -> None:
+    def train(scheme: Any) -> Any:
+        program = diamond.compile(scheme, model=model, loss=loss, batch=numbers_at(0))
+        state, _ = program.step(program.init(jax.random.key(0)), numbers_at(0))
+        return program.params(state)
+
+    whole = dataclasses.replace(SCHEME, mesh=(), parallelism=())
+    assert_close(train(SCHEME), train(whole))
+
+
+@pytest.mark.fast_cases("decayed_whole")
 @pytest.mark.parametrize(
     ("loss", "words"),
     [
-        (decayed, "your loss reads `head` of the model"),
         (decayed_whole, "your loss reads the parameters"),
-        (prying, "your loss fails with TypeError"),
-        (doubled, "your loss calls the model more than once"),
         (uncalled, "your loss does not call the model"),
-        (mapped, "your loss calls the model inside a JAX transformation"),
-        (within, "your loss calls the model inside a JAX transformation"),
     ],
 )
 def test_a_loss_that_asks_for_more_is_refused(loss: Any, words: str) -> None:

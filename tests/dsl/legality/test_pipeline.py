@@ -12,6 +12,7 @@ from diamond.dsl.legality.parallelism.pipeline_module import (
     ModuleParts,
     check_module_parts,
     report_call_mismatch,
+    report_uncut,
     report_unequal_blocks,
     report_unsupported_loss,
 )
@@ -46,7 +47,6 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
     source = Source("own.diamond", TEXT)
     scheme, _, places = load_source(source)
     [(axis, _)] = iter_active_strategies(scheme, Pipeline)
-    missing_parts = ("`blocks` of `Net` is a `Sequential`, expected a list of modules",)
     odd = ModuleParts(
         "Net",
         blocks=(BLOCK, BLOCK, ODD),
@@ -55,7 +55,7 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
     )
     found = [
         *check_module_parts(scheme, odd),
-        *check_module_parts(scheme_of(ALONE), ModuleParts("Net", missing_parts)),
+        report_uncut(axis, "their parameters are shared", has_hosts=False),
         report_unequal_blocks(
             axis, "a block of `Net` maps float32[2, 8] to float32[2, 16]"
         ),
@@ -79,7 +79,6 @@ def codes(parts: ModuleParts, text: str = ALONE) -> list[str]:
         (ModuleParts("Net", blocks=(BLOCK,) * 6), ["D101"]),
         (ModuleParts("Net", blocks=(*(BLOCK,) * 3, ODD)), ["D124"]),
         (ModuleParts("Net", blocks=(*(BLOCK,) * 3, BLOCK[:1])), ["D124"]),
-        (ModuleParts("Net", ("`Net` has no `head`",)), ["D123"]),
         (ModuleParts("Net", blocks=(BLOCK,) * 4, stray_paths=("scale",)), ["D123"]),
     ],
 )
@@ -103,7 +102,7 @@ def test_unequal_stages_must_be_listed() -> None:
 
 def test_nothing_is_asked_where_there_are_no_stages() -> None:
     text = "mesh { stage = 1 }; parallelism { pipeline over stage }"
-    assert codes(ModuleParts("Net", ("`Net` has no `head`",)), text) == []
+    assert codes(ModuleParts("Net", stray_paths=("scale",)), text) == []
 
 
 @pytest.mark.parametrize(

@@ -53,17 +53,16 @@ RELATIVE_TOLERANCE = 1e-3  # the parts may sum in a different order
 ApplyFn = Callable[[Params, Batch], Any]
 
 
-def describe_parts(module: Any) -> ModuleParts:
-    """Summarizes a module's structure for the rules in `check_module_parts`.
+def describe_parts(module: Any) -> ModuleParts | None:
+    """Summarizes a module for `check_module_parts`, or is None if it lacks a part.
 
     Example:
-        >>> describe_parts(nnx.Linear(2, 2, rngs=nnx.Rngs(0))).missing_parts[0]
-        '`Linear` has no `embed`'
+        >>> describe_parts(nnx.Linear(2, 2, rngs=nnx.Rngs(0))) is None
+        True
     """
+    if not _has_parts(module):
+        return None
     name = type(module).__name__
-    missing_parts = tuple(_find_missing_parts(module, name))
-    if missing_parts:
-        return ModuleParts(name, missing_parts)
     # Parameters are tracked by identity, to detect weight sharing with a block.
     ends = _find_variables(EmbedAndHead(module), nnx.Param)
     path_by_id = {id(param): path for path, param in ends}
@@ -88,18 +87,15 @@ def describe_parts(module: Any) -> ModuleParts:
     )
 
 
-def _find_missing_parts(module: Any, name: str) -> Iterator[str]:
-    for part in ("embed", BLOCKS, "head"):
-        value = getattr(module, part, None)
-        cls = type(value).__name__
-        if value is None:
-            yield f"`{name}` has no `{part}`"
-        elif part == BLOCKS:
-            is_list = isinstance(value, nnx.List | list | tuple) and len(value) > 0
-            if not is_list or not all(isinstance(block, nnx.Module) for block in value):
-                yield f"`{part}` of `{name}` is a `{cls}`, expected a list of modules"
-        elif isinstance(value, nnx.Variable) or not callable(value):
-            yield f"`{part}` of `{name}` is a `{cls}`, expected a module"
+def _has_parts(module: Any) -> bool:
+    blocks = getattr(module, BLOCKS, None)
+    ends = [getattr(module, name, None) for name in ("embed", "head")]
+    return (
+        isinstance(blocks, nnx.List | list | tuple)
+        and len(blocks) > 0
+        and all(isinstance(block, nnx.Module) for block in blocks)
+        and all(callable(x) and not isinstance(x, nnx.Variable) for x in ends)
+    )
 
 
 def _find_variables(node: Any, kind: type | UnionType) -> list[tuple[str, Any]]:

@@ -68,12 +68,18 @@ def make_predict(
             model = module if kind == FORWARDED else prepare_evaluation(module)
             return forwards[kind](model, batch)
 
+        def forward_traced(model: Any, params: Params, batch: Batch) -> Any:
+            return forward(in_mode(model.merge)(params), batch)
+
         assert task.module is not None
-        with evaluating(mode if kind == CALLED else Mode.EVALUATION):
-            module, settings = task.module(params), get_loop_settings()
+        in_mode = evaluating(mode if kind == CALLED else Mode.EVALUATION)
+        settings = get_loop_settings()
         if not (settings.replace_blocks or settings.make_feed or settings.marks_blocks):
-            return forward(module, batch)
+            return forward(in_mode(task.module)(params), batch)
         try:  # Only the loss has been probed.
+            if task.route is not None:
+                return task.route(forward_traced, params, batch)
+            module = in_mode(task.module)(params)
             with configure_loop(settings._replace(compares_blocks=True)):
                 return forward(intercept_blocks(module, "none", True), batch)
         except NoLoopError as error:

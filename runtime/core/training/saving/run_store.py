@@ -22,7 +22,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from diamond.compiler.parallelism.padding import NO_PADDING, Padding, find_padding
-from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.plan import TensorSpec
 from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.dsl.vocabulary.queries.roles import list_padding_axes
@@ -280,8 +279,10 @@ def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
     """
     digests = session.data.fingerprint.digests
     meta = identity.describe_run(session.scheme, layout, digests, session.user_parts)
-    if (path := session.task.block_use.path) != BLOCKS:
-        meta[stacks.PATH_KEY] = path
+    task = session.task
+    meta |= stacks.describe_path(task.block_use.path, bool(task.stage_blocks))
+    if task.whole_dims:
+        meta[stacks.LAYER_DIMS_KEY] = dict(task.whole_dims)
     if packings := session.task.packings:
         meta[PACKINGS] = {path: [*packing] for path, packing in packings.items()}
     if list_padding_axes(session.scheme) and not session.task.is_unpadded:
