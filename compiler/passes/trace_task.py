@@ -28,7 +28,10 @@ from diamond.compiler.parallelism.features import INPUTS_KEY, shard_columns
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.parallelism.sequence import count_token_chunks
 from diamond.compiler.parallelism.sharding import shard_tensors
-from diamond.compiler.parallelism.stages.block_paths import unstack_name
+from diamond.compiler.parallelism.stages.block_paths import (
+    find_layer_dims,
+    unstack_name,
+)
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
     drop_padding,
     unstack_blocks,
@@ -86,10 +89,15 @@ def assign_dim_names(scheme: Scheme, task: Task) -> Task:
     if task.has_sharded_layers or not any(iter_active_strategies(scheme, *kinds)):
         return task
     tensors, params, paths = list_tensors(task), [], {}
+    layer_dims = find_layer_dims(task.block_use.path) if task.stage_blocks else {}
     for tensor in tensors:
         path, first = tensor.path, int(tensor.is_stacked)
         paths[path] = list_block_paths(task, path) if tensor.is_stacked else [path]
         shape, dims = tensor.shape[first:], tensor.dims[first:]
+        # Rules and annotations are written for the stacks that the model has itself.
+        if (at := layer_dims.get(paths[path][0])) is not None:
+            shape = (*shape[:at], sum(task.stage_blocks), *shape[at:])
+            dims = dims and (*dims[:at], "none", *dims[at:])
         params += [
             NamedParameter(each, shape, dims, task.annotations.get(each, ()))
             for each in paths[path]
@@ -101,7 +109,9 @@ def assign_dim_names(scheme: Scheme, task: Task) -> Task:
     for tensor in tensors:
         by_block = {path: resolved[path] for path in paths[tensor.path]}
         raise_findings(check_block_names(scheme, by_block))
-        names.append((LAYERS,) * tensor.is_stacked + resolved[paths[tensor.path][0]])
+        own = resolved[name := paths[tensor.path][0]]
+        own = tuple(x for at, x in enumerate(own) if at != layer_dims.get(name))
+        names.append((LAYERS,) * tensor.is_stacked + own)
     treedef = jax.tree.structure(
         task.dims, is_leaf=lambda node: isinstance(node, tuple)
     )
@@ -110,8 +120,9 @@ def assign_dim_names(scheme: Scheme, task: Task) -> Task:
 
 def list_block_paths(task: Task, path: str) -> list[str]:
     """Returns the paths of the blocks' parameters that are stacked at `path`."""
-    blocks, count = f"{task.block_use.path}/", sum(task.stage_blocks)
-    return [path.replace(blocks, f"{blocks}{index}/", 1) for index in range(count)]
+    blocks = range(sum(task.stage_blocks))
+    names = (unstack_name(task.block_use.path, path, index) for index in blocks)
+    return [*dict.fromkeys(names)]  # A model that scans its blocks has one for all.
 
 
 @pause_collector()

@@ -1,6 +1,7 @@
 """Blocks are found by their structure, and the model trains as it is written."""
 
 import functools
+from dataclasses import replace
 from functools import partial
 
 import jax
@@ -16,7 +17,7 @@ from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.parallelism.layers import block_loop
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.dsl.legality.finding import LegalityError
-from diamond.dsl.vocabulary import Call, Int8, Lora, Pipeline, Zero
+from diamond.dsl.vocabulary import Call, Int8, Lora, Pipeline, Shard, Tensor, Zero
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.training import Group
 from diamond.runtime.core.reference import ReferenceEngine
@@ -414,3 +415,18 @@ def test_hosts_of_stages_hold_their_own_blocks():
         assert held == [*part.blocks]
         x = jax.jit(partial(function, part))(part.select(params), x, batch)
     own.assert_close(x, jax.jit(task.loss)(params, batch))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "rule"),
+    [
+        ("spread", Shard("body/*/kernel", ("_", "mlp"))),
+        ("lax.scan", Shard("kernels", ("_", "_", "mlp"))),
+    ],
+)
+def test_rules_within_stages_name_the_models_own_arrays(name, rule):
+    scheme = replace(scheme_of(STAGES, ("chip", 2, Tensor())), shards=(rule,))
+    program = own.compile_own(scheme, **MODELS[name])
+    assert (("stage",), (), ("chip",)) in {x.cuts for x in program.plan.tensors}
+    assert_trains_as(program, train_as_written(name))
