@@ -54,11 +54,11 @@ of a chunk and is accumulated and differentiated at B. Batch statistics and drop
 masks are identical at F and B. Only B updates running averages, so each microbatch
 counts once, and the stages sum their updates after the last tick.
 
-A user-defined model must have the attributes `embed`, `blocks` (a list) and `head`. The
-loss function is split at its single call to the model: the first stage runs the code
-before the call, and the last stage the code after it. Compilation checks that the parts
-reproduce the unsplit model. Its stages may differ only if `blocks` lists them. A
-PyTorch model needs no such attributes, since its graph is cut between its blocks.
+A user-defined model is cut between its repeated layers, whatever their names. The first
+stage runs the code of the model and the loss before them, and the last stage the code
+after them. Its stages may differ only if `blocks` lists them. A module that only calls
+its attributes `embed`, `blocks` (a list) and `head` is split into these parts, and may
+then update batch statistics.
 
 A model may also be sharded over other axes, since all devices of a stage run the same
 passes at each tick. ZeRO stage 3 then gathers the parameters once per step, in fp32.

@@ -11,6 +11,9 @@ functions that the compiler works with. `variables.py` carries state such as bat
 statistics, and `dim_names.py` reads the names by which parameters are sharded.
 `example_keys.py` and `sharded_layers.py` keep dropout and normalization independent of
 how a batch is divided among devices.
+
+`weight_trace.py`, `block_chains.py` and `traced_blocks.py` find the repeated layers of
+a user's model in its trace, and run them in a loop, under `remat` or one at a time.
 """
 
 from diamond.runtime.core.models.build import make_module_factory as make_module_factory
