@@ -98,7 +98,7 @@ class Chain:
         carried = {x: y for x, y in pairs if x not in learned}
         return Chain(
             self.length,
-            select_needed(self.equations, [*carried.values()]),
+            [*select_needed(self.equations, [*carried.values()])],
             shared=self.shared,
             own=self.own,
             entries={x: self.entries[x] for x in carried},
