@@ -24,7 +24,6 @@ SchemePath: TypeAlias = tuple[str, ...]
 PathLabel: TypeAlias = tuple[SchemePath, str]
 # A finding's code, and all the places that it points at.
 FindingKey: TypeAlias = tuple[str, tuple[SchemePath, ...]]
-USE_ZERO_ADVICE = "use `zero`, which shards the parameters of any model"
 RUN_LENGTH_LABEL: PathLabel = (("train", "steps"), "the run's length")
 # The clauses of a `replicas` block.
 CLAUSES = ("centralization", "consistency", "compression")

@@ -12,7 +12,6 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from diamond.dsl.legality.finding import (
-    USE_ZERO_ADVICE,
     Finding,
     SchemePath,
     label_size,
@@ -115,7 +114,7 @@ def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
             f"`{first}` and `{second}` of `{name}` are the same parameter, but "
             f"{strategy} would put it on several stages",
             "blocks that share no parameters",
-            f"share parameters only between `embed` and `head`, or {USE_ZERO_ADVICE}",
+            f"share parameters only between `embed` and `head`, or {_use_zero(axis)}",
         )
     if parts.stray_paths:
         yield _report_bad_module(
@@ -123,7 +122,7 @@ def _check_parts(parts: ModuleParts, axis: Axis) -> Iterator[Finding]:
             f"`{parts.stray_paths[0]}` of `{name}` is outside the parts that "
             f"{strategy} splits",
             "all parameters in `embed`, `blocks` or `head`",
-            f"move it into one of them, or {USE_ZERO_ADVICE}",
+            f"move it into one of them, or {_use_zero(axis)}",
         )
 
 
@@ -168,7 +167,7 @@ def report_uncut(axis: Axis, reason: str, has_hosts: bool = True) -> Finding:
         axis,
         f"`pipeline over {axis.name}` cuts the model between its blocks, but {reason}",
         "a list of blocks with equal tensors, each applied to the one before",
-        f"{_USE_HOSTS}, or " * (has_hosts and allows_hosts(reason)) + USE_ZERO_ADVICE,
+        f"{_USE_HOSTS}, or " * (has_hosts and allows_hosts(reason)) + _use_zero(axis),
     )
 
 
@@ -199,9 +198,14 @@ def report_unsupported_loss(axis: Axis, action: str, name: str = "pipeline") -> 
         "only has the model's output",
         expected="a loss that calls the model once and only uses its output",
         advice="replace parameter penalties with the optimizer's `weight_decay`, or "
-        "use `zero`",
+        + _use_zero(axis),
         code="D125",
     )
+
+
+def _use_zero(axis: Axis) -> str:
+    """Returns advice that also suits a scheme with `zero` over other axes."""
+    return f"give `{axis.name}` to `zero`, which takes any model"
 
 
 def _report_bad_module(

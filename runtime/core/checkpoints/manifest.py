@@ -35,8 +35,9 @@ ARRAYS_DIR = "state"  # Within that, Orbax puts the arrays in this one.
 # Format 5 may leave frozen parameters to the pretrained model (`omitted.py`).
 # Format 6 has the digests of a user's code in its metadata.
 # Format 7 may have the state of exchanges for padded shards, and then says `"padded"`.
-# Its metadata may have the states of `loaders` and axes that `zero` shares, and the rows
-# of its stacked blocks may come from interleaved chunks of unequal depth.
+# Its metadata may have the states of `loaders`, axes that `zero` shares, and the
+# `blocks_map` and `layer_dims` of blocks that are no plain list. The rows of its
+# stacked blocks may come from interleaved chunks of unequal depth.
 FORMAT_VERSION = 7
 _ESCAPE_WARNING = ", and may lead outside the checkpoint"
 # A file that is missing, oversized, not regular or impossibly named is corrupt. Other

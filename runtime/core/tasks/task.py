@@ -266,7 +266,7 @@ def _split_parts(
         raise ValueError(
             f"`pipeline over {axis.name}` supports only parameters, dropout state and "
             f"batch statistics within the parts of a user-defined model: {problem} in "
-            f"`{module.name}`; use `zero over {axis.name}`"
+            f"`{module.name}`; give `{axis.name}` to `zero`"
         )
     stacked, chunk_blocks = _stack_blocks(
         scheme, strategy, module.full, f"`{module.name}`"
