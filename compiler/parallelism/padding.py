@@ -75,13 +75,13 @@ class Padding(NamedTuple):
         self, name: str, shape: Shape, select: Callable[[ParamShapes], Shape]
     ) -> Shape:
         keys = name.split("/")
-        # The longest path decides, since `kernel` also ends `head/kernel`.
-        paths = ("/".join(keys[start:]) for start in range(len(keys)))
-        shapes = next((self.shapes[x] for x in paths if x in self.shapes), None)
-        if shapes is None:
-            return shape
-        first = len(shape) - len(shapes.true)
-        return (*shape[:first], *select(shapes)) if shape[first:] in shapes else shape
+        # The longest path that fits decides, since `kernel` also ends `head/kernel`.
+        for start in range(len(keys)):
+            if shapes := self.shapes.get("/".join(keys[start:])):
+                first = len(shape) - len(shapes.true)
+                if shape[first:] in shapes:
+                    return (*shape[:first], *select(shapes))
+        return shape
 
     def _resize(self, tree: Tree, select: Callable[[ParamShapes], Shape]) -> Tree:
         def resize(keys: Any, x: Any) -> Any:
@@ -169,7 +169,7 @@ def clear_padding(
             for axis in tensor.cuts[dim]:  # The first axis varies slowest.
                 rank = rank * axis_sizes[axis] + find_rank(axis)
             indices = jax.lax.broadcasted_iota(jnp.int32, x.shape, dim)
-            x = jnp.where(rank * x.shape[dim] + indices < length, x, 0)
+            x = jnp.where(rank * x.shape[dim] + indices < length, x, x.dtype.type(0))
         return x
 
     return [clear(x, tensor) for x, tensor in zip(shards, tensors, strict=True)]

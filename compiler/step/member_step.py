@@ -294,7 +294,10 @@ def _run_optimizer(
         gradients = jax.tree.unflatten(treedef, gradients)
 
     params = _select_optimized(owned, gradient_exchanges)
+    is_by_parameter = params is owned
     params, opt_state = optimize(gradients, state.optimizer, params)
+    if is_by_parameter:
+        opt_state = model.clear_optimizer_padding(opt_state, owned)
     leaves = jax.tree.leaves(params)
     for bound in gradient_exchanges:
         if bound.mixer.fix_optimizer_state is not None:

@@ -32,6 +32,7 @@ from diamond.compiler.parallelism.model_axes import (
     UNSHARDED,
     find_model_axes,
 )
+from diamond.compiler.parallelism.optimizer_state import label_param_arrays
 from diamond.compiler.parallelism.padding import clear_padding
 from diamond.compiler.parallelism.pipeline import (
     count_microbatches,
@@ -212,6 +213,19 @@ class ShardedModel:
         """Sets the padding of the parameters' shards or their gradients to zero."""
         sizes = {axis.name: axis.size for axis in self.update_axes or self.axes}
         return clear_padding(owned, self.tensors, sizes)
+
+    def clear_optimizer_padding(self, state: Any, owned: Params) -> Any:
+        """Does the same for the optimizer's state, in which 0/0 may have left NaN."""
+        sizes = {axis.name: axis.size for axis in self.update_axes or self.axes}
+        shards, treedef = jax.tree.flatten(owned)
+
+        def clear(x: Any, index: int) -> Any:
+            if index < 0 or x.shape != shards[index].shape:
+                return x
+            return clear_padding([x], [self.tensors[index]], sizes)[0]
+
+        indices = jax.tree.unflatten(treedef, range(len(shards)))
+        return jax.tree.map(clear, state, label_param_arrays(state, indices, -1))
 
     def sum_over_tokens(
         self, gradients: Params, tensors: Sequence[TensorSpec]

@@ -26,6 +26,7 @@ from diamond.compiler.parallelism.pipeline import (
     make_stage_group,
     pipeline_value_and_grad,
 )
+from diamond.compiler.parallelism.rows import find_rows_axis
 from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
 from diamond.compiler.plan import (
     MeshAxis,
@@ -195,7 +196,8 @@ def find_partition(axes: Sequence[MeshAxis], task: Task) -> XlaPartition | None:
     Raises:
         ValueError: If a `zero` beside them has a codec.
     """
-    axes = [axis for axis in axes if axis.size > 1]
+    owners = find_rows_axis(axes)
+    axes = [axis for axis in axes if axis.size > 1 or axis == owners]
     causes = [axis for axis in axes if isinstance(axis.strategy, _LAYER_STRATEGIES)]
     if task.has_sharded_layers or not causes:
         return None

@@ -164,6 +164,14 @@ def use_zero(scheme: Scheme, names: Sequence[str], stage: int = 3) -> Fix:
     return assign_axes(text, scheme, names, *clauses)
 
 
+def shrink_zero(scheme: Scheme, clause: Parallel) -> tuple[Fix, ...]:
+    """Returns the fix that drops a clause, if it is one of several axes of `zero`."""
+    if not isinstance(clause.strategy, Zero) or len(list_zero_axes(scheme)) < 2:
+        return ()
+    others = tuple(each for each in scheme.parallelism if each != clause)
+    return (Fix(f"take `{clause.axis}` out of `zero`", ((("parallelism",), others),)),)
+
+
 def reset_zero(scheme: Scheme, argument: str) -> Fix:
     """Returns the fix that leaves an argument of `zero` at its default."""
     paths = (("parallelism", axis.name, argument) for axis in list_zero_axes(scheme))

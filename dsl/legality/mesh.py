@@ -127,6 +127,7 @@ def check_conflicting_roles(scheme: Scheme) -> Iterator[Finding]:
                 f"axis `{parallel.axis}` has two roles, replicas and {role}",
                 ("parallelism", parallel.axis),
                 help="split it into two axes of `mesh`, one for each role",
+                fixes=fixes.shrink_zero(scheme, parallel),
                 labels=((("replicas", parallel.axis), "replicas declared here"),),
             )
 

@@ -310,20 +310,22 @@ def count_errors(scheme: Scheme) -> Counter[FindingKey]:
 def _select_fixes(
     scheme: Scheme, finding: Finding, errors: Counter[FindingKey]
 ) -> list[str]:
-    """Returns the words of the first fixes that remove an error and bring no other."""
+    """Returns the words of the best fixes that remove an error and bring no other."""
     key = finding.key
-    texts: dict[str, str] = {}
+    num_left: dict[str, int] = {}
     for fix in finding.fixes:
-        # Of the fixes that differ only in a value, one is enough.
-        kind = re.sub(r"[(=][^`]*", "", fix.text)
-        if kind in texts or breaks_weights(scheme, fix):
+        if breaks_weights(scheme, fix):
             continue
         left = count_errors(apply_fix(scheme, fix))
         if left[key] < errors[key] and all(x in _BATCH_CODES for x, _ in left - errors):
-            texts[kind] = fix.text
-            if len(texts) == _MAX_FIXES:
-                break
-    return list(texts.values())
+            places = ((code, paths[0]) for code, paths in left)
+            num_left[fix.text] = [*places].count((finding.code, finding.path))
+    texts: dict[str, str] = {}
+    # A size that suits the heads but not the hidden units would only be refused again.
+    for text in sorted(num_left, key=num_left.__getitem__):
+        # Of the fixes that differ only in a value, one is enough.
+        texts.setdefault(re.sub(r"[(=][^`]*", "", text), text)
+    return list(texts.values())[:_MAX_FIXES]
 
 
 def _iter_fix_pairs(

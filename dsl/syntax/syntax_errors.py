@@ -59,6 +59,7 @@ UPLOAD_HELP = (
     "the rate of uploads comes first, without a name: "
     "`link site = 20 Mbit/s, 30 ms, down = 100 Mbit/s`"
 )
+_STATEMENT_ENDS = ("NEWLINE", "SEMICOLON", "RBRACE")
 
 
 def explain_error(state: ErrorState) -> Diagnostic:
@@ -231,6 +232,13 @@ def _suggest_fix(state: ErrorState) -> str | None:
     is_after_item = state.accepts("COMMA") and state.accepts("RSQB")
     if is_after_item and state.token.type in VALUE_TOKENS:
         return f"put `,` before `{shorten(state.token)}`"
+    is_after_axis = "OVER" in (token.type for token in state.preceding)
+    if (
+        is_after_axis
+        and state.token.type == "NAME"
+        and state.peek(1) in _STATEMENT_ENDS
+    ):
+        return f"put `,` before `{shorten(state.token)}`"
     if state.accepts("NEWLINE") and state.token.type in ("NAME", "EQUAL"):
         return "separate statements with a newline or `;`"
     return None
@@ -256,6 +264,8 @@ def _suggest_header(state: ErrorState) -> str | None:
         return "put `{` on the same line as the block's name"
     if word == "include":
         return "put `include` first in a `replicas over` block"
+    if word == "replicas" and state.token.type == "COMMA":
+        return "write a `replicas` block for each axis"
     if state.token.type != "EQUAL":
         return None
     if state.peek(1) == "LBRACE":

@@ -27,6 +27,16 @@ def test_a_run_pads_once_it_has_other_devices(copy_release):
     assert result.program.executables.padding.shapes
 
 
+@pytest.mark.slow
+def test_its_step_has_a_branch_after_the_run_has_begun_to_pad(copy_release):
+    copy_release("ec5615ce/odd_zero")
+    scheme = diamond.load("tiny.diamond", overrides=["train.steps=5"])
+    moved = diamond.load("tiny.diamond", overrides=["mesh.gpu=6", "train.steps=5"])
+    diamond.run(moved, "run")
+    result = diamond.run(scheme, "branch", branch_from="run/checkpoints/step-00000004")
+    assert result.steps == 5
+
+
 @pytest.mark.parametrize("feature", FEATURES)
 def test_a_compiled_program_restores_it(feature, copy_release):
     weights = copy_release(f"ec5615ce/{feature}")["stored"]["weights"]

@@ -111,7 +111,10 @@ class MeshEngine(Backend):
         return {"program": replace(self.core, task=task)}
 
     def plan_resharding(self, saved: Meta, meta: Meta) -> tuple[Plan, Plan] | None:
-        if not is_resharded(saved, meta):
+        has_new_mesh = is_resharded(saved, meta)
+        # A branch may start from an unpadded step of a run that has been padded since.
+        is_newly_padded = "scheme" in saved and PADDED in meta.keys() - saved.keys()
+        if not (has_new_mesh or is_newly_padded):
             return None
         program, saved_scheme = self.core, load_stored(str(saved.get("scheme")))
         # The checkpoint was saved with another sharding. To convert it, that sharding
@@ -130,7 +133,9 @@ class MeshEngine(Backend):
             layer_dims=dict(saved.get(LAYER_DIMS_KEY, {})),
         )
         task = assign_dim_names(scheme, task)
-        return plan_scheme(scheme, task, program.executables.batch_shapes), program.plan
+        plan = plan_scheme(scheme, task, program.executables.batch_shapes)
+        has_new_shards = has_new_mesh or plan.tensors != program.plan.tensors
+        return (plan, program.plan) if has_new_shards else None
 
     def reset_exchanges(
         self, state: State, paths: set[str], *, may_average: bool = False

@@ -146,6 +146,12 @@ def test_an_array_has_the_padding_of_the_longest_path():
     assert shapes == {"mu": {"kernel": (2, 5), "head": {"kernel": (2, 6)}}}
 
 
+def test_a_layer_may_be_named_like_a_moment():
+    even, odd = ParamShapes((2,), (2,), (2,)), ParamShapes((5,), (6,), (6,))
+    padding = Padding({"w": odd, "mu/w": even})
+    assert padding.find_true_shape("optimizer/0/mu/w", (6,)) == (5,)
+
+
 def test_a_slower_link_carries_only_a_shard():
     def count_bytes(mesh, strategies):
         scheme = odd_scheme(mesh, strategies)

@@ -103,6 +103,14 @@ def test_rows_beside_an_axis_follow_the_reference(mesh) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("others", [["tensor"], ["zero", "tensor"]], ids=" ".join)
+def test_one_owner_of_rows_beside_tensor_follows_the_reference(others) -> None:
+    scheme = write("rows", *others)
+    scheme = replace(scheme, mesh=(diamond.Axis("a", 1), *scheme.mesh[1:]))
+    assert_follows_the_reference(scheme, loss=_squares)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["clipped microbatches", "gathered", "weighted"])
 def test_synchronous_axes_equal_one_device(variant) -> None:
     settings, parts = VARIANTS[variant]

@@ -203,6 +203,12 @@ STEPS: dict[str, Callable[..., v.Scheme]] = {
     rf"give {AXES} to `zero` alone, as in `(.*) over (.*)`": lambda s, _, *words: (
         _extend_zero(s, *words)
     ),
+    r"take `(\w+)` out of `zero`": lambda s, _, axis: replace(
+        s,
+        parallelism=[
+            x for x in s.parallelism if (x.axis, type(x.strategy)) != (axis, v.Zero)
+        ],
+    ),
     rf"keep only `zero` over {AXES}": lambda s, _, axes: _keep_zero(s, axes),
     r"(?:join the statements:|use) `(zero.*) over (.*)`": lambda s, _, *words: (
         _rewrite_zero(s, *words)

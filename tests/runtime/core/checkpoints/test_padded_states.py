@@ -2,6 +2,7 @@
 
 import jax
 import numpy as np
+import optax
 import pytest
 
 import diamond
@@ -58,6 +59,26 @@ def test_a_store_writes_no_padding(tmp_path):
     # The last of these four shards has nothing but padding.
     restored = open_store(8).restore(1, {"params": {"w": _shard(np.ones(8, "f4"), 4)}})
     assert restored["params"]["w"].tolist() == [*values, 0, 0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("offload", ["none", "optimizer"])
+def test_an_optimizer_may_divide_zero_by_zero_in_the_padding(offload, tmp_path):
+    scheme = load_text(
+        f"train {{ steps = 3; offload = {offload} }}\n"
+        "mesh { gpu = 3 }; parallelism { zero over gpu }"
+    )[0]
+    rows = np.random.default_rng(0).normal(size=(12, 20)).astype(np.float32)
+    result = diamond.run(
+        scheme,
+        tmp_path,
+        model=lambda rngs: {"w": jax.numpy.ones((20, 20))},
+        loss=lambda model, batch: ((batch["x"] @ model["w"]) ** 2).mean(),
+        optimizer=optax.rmsprop(0.01, eps=0.0, momentum=0.9),
+        data=diamond.dataset({"x": rows}, batch=6),
+    )
+    state = diamond.restore(result.program, tmp_path)
+    assert result.steps == 3 and state.params["w"].shape == (21, 20)
 
 
 @pytest.mark.filterwarnings("ignore:D153", "ignore:D063")
