@@ -96,13 +96,15 @@ class _Layer(linen.Module):
 class _Body(linen.Module):
     scan_dim: int | None
     deterministic: bool
+    has_remat: bool
 
     @linen.compact
     def __call__(self, tokens):
         x = linen.Embed(VOCAB, 8)(tokens)
         if self.scan_dim is None:
+            layer = linen.remat(_Layer) if self.has_remat else _Layer
             for _ in range(DEPTH):
-                x, _ = _Layer(self.deterministic)(x)
+                x, _ = layer(self.deterministic)(x)
         else:
             x, _ = linen.scan(
                 linen.remat(_Layer),
@@ -115,16 +117,17 @@ class _Body(linen.Module):
 
 class _Outer(linen.Module):
     scan_dim: int | None
+    has_remat: bool
     deterministic: bool = False
 
     @linen.compact
     def __call__(self, tokens):
-        return _Body(self.scan_dim, self.deterministic)(tokens)
+        return _Body(self.scan_dim, self.deterministic, self.has_remat)(tokens)
 
 
-def in_linen(rngs, scan_dim=None):
+def in_linen(rngs, scan_dim=None, has_remat=False):
     """Returns a model with Linen's own names, such as `_Body_0/_Layer_1`."""
-    model = nnx.bridge.ToNNX(_Outer(scan_dim), rngs=rngs)
+    model = nnx.bridge.ToNNX(_Outer(scan_dim, has_remat), rngs=rngs)
     return model.lazy_init(jnp.zeros((1, TOKENS), jnp.uint8))
 
 

@@ -28,6 +28,7 @@ from diamond.compiler.backend.compat.jaxprs import iter_equations as iter_equati
 from diamond.compiler.backend.compat.jaxprs import (
     iter_inner_jaxprs as iter_inner_jaxprs,
 )
+from diamond.compiler.backend.compat.jaxprs import lift_literals as lift_literals
 from diamond.compiler.backend.compat.jaxprs import read_atom as read_atom
 from diamond.compiler.backend.compat.jaxprs import run_equations as run_equations
 from diamond.compiler.backend.compat.jaxprs import run_jaxpr as run_jaxpr

@@ -42,6 +42,26 @@ def is_var(atom: Any) -> bool:
     return not isinstance(atom, core.Literal)
 
 
+def lift_literals(equation: core.JaxprEqn, places: Sequence[tuple[int, int]]) -> Any:
+    """Returns a `checkpoint` that takes some literals of its body as further operands.
+
+    A place is the position of an equation in the body, and that of one of its operands.
+    """
+    body, prevents_cse = equation.params["jaxpr"], equation.params["prevent_cse"]
+    inner, literals, variables = [*body.eqns], [], []
+    for position, index in places:
+        operands = [*inner[position].invars]
+        literals.append(operands[index])
+        variables.append(core.Var(operands[index].aval))
+        operands[index] = variables[-1]
+        inner[position] = inner[position].replace(invars=operands)
+    body = body.replace(invars=[*body.invars, *variables], eqns=inner)
+    if isinstance(prevents_cse, tuple):  # It then has a flag for each operand.
+        prevents_cse += (False,) * len(literals)
+    params = {**equation.params, "jaxpr": body, "prevent_cse": prevents_cse}
+    return equation.replace(invars=[*equation.invars, *literals], params=params)
+
+
 def read_atom(atom: Any, values: Mapping[Any, Any]) -> Any:
     """Returns the value of an operand, given those of the variables."""
     return values[atom] if is_var(atom) else atom.val

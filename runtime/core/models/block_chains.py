@@ -21,6 +21,7 @@ from diamond.compiler.backend.compat import (
     JAXPR_TYPES,
     count_scan_operands,
     is_var,
+    lift_literals,
     run_equations,
     unwrap_jaxpr,
 )
@@ -249,7 +250,7 @@ def _match_blocks(
         if not all(is_var(x) and x in trace.makers for x in atoms):
             return False
         positions = tuple(trace.makers[x] for x in atoms)
-        makers = [trace.equations[position] for position in positions]
+        makers = _lift_differences([trace.equations[x] for x in positions])
         pairs = zip(makers, atoms, strict=True)
         kinds = {(forms.describe(each), each.outvars.index(x)) for each, x in pairs}
         if len(kinds) > 1 or is_gather(makers[0]):
@@ -286,6 +287,28 @@ def _match_blocks(
     return chain
 
 
+def _lift_differences(equations: list[Any]) -> list[Any]:
+    """Makes operands of the numbers in which the bodies of `checkpoint`s differ.
+
+    Under Linen's `remat`, such a number derives each block's key for dropout.
+    """
+    if not all("prevent_cse" in each.params for each in equations):
+        return equations
+    literals = [
+        {
+            (position, index): _describe_literal(x)
+            for position, inner in enumerate(each.params["jaxpr"].eqns)
+            for index, x in enumerate(inner.invars)
+            if not is_var(x)
+        }
+        for each in equations
+    ]
+    if any(each.keys() != literals[0].keys() for each in literals):
+        return equations
+    places = [x for x in literals[0] if len({each[x] for each in literals}) > 1]
+    return [lift_literals(x, places) for x in equations] if places else equations
+
+
 def _is_same(trace: WeightTrace, one: Atom, other: Atom) -> bool:
     """Returns whether two atoms are one variable, or equal constants of NumPy."""
     if one is other or not (is_var(one) and is_var(other)):
@@ -314,6 +337,8 @@ class _Forms:
     def describe(self, equation: Any) -> Hashable:
         name = equation.primitive.name
         params = [(key, self._describe_value(x)) for key, x in equation.params.items()]
+        # No jaxpr shows what a callback computes, so only the function itself can tell.
+        params.append(("callback", equation.params.get("callback")))
         # A rule is a new closure in every call, so only its trace shows what it does.
         if self._compares_rules and name in ("custom_jvp_call", "custom_vjp_call"):
             rule = _Forms(compares_rules=False)

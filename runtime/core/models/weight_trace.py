@@ -34,6 +34,7 @@ from diamond.compiler.step.task import (
     gather_batch,
     override_gather,
 )
+from diamond.runtime.core.models.blocks import NoLoopError
 
 Atom = Any  # A variable of a trace, or a literal.
 _CALLS = {"jit", "closed_call", "checkpoint", "remat2"}
@@ -207,6 +208,13 @@ class WeightTrace:
         self, equation: Any, reads: frozenset[Keys], layers: set[int]
     ) -> None:
         position, inputs = len(self.equations), [*filter(is_var, equation.invars)]
+        # A trace is run again only as far as its results need, and in another order.
+        has_ref = any(isinstance(x.aval, jax.ref.AbstractRef) for x in inputs)
+        if has_ref or equation.primitive.name == "io_callback":
+            raise NoLoopError(
+                "the model has a `Ref` or an `io_callback`, whose effects Diamond "
+                "cannot move into or around its blocks: use plain arrays"
+            )
         self.equations.append(equation)
         self.makers |= dict.fromkeys(equation.outvars, position)
         for x in inputs:

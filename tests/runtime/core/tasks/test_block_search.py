@@ -203,6 +203,41 @@ def contrasted(model, batch):
     return jnp.mean(jax.nn.logsumexp(scores, 1) - jnp.diag(scores))
 
 
+class Numbered(Listed):
+    """Its blocks differ in a number inside a `checkpoint`, and in a callback."""
+
+    def run(self, x, mask):
+        for index, block in enumerate(self.body.layers):
+            shape = jax.ShapeDtypeStruct((), np.float32)
+            x += jax.pure_callback(lambda n=index: np.float32(n / 4), shape)
+            x = jax.checkpoint(lambda x, f=block, n=index: f(x, mask) / (n + 1))(x)
+        return x
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("axis", [SHARDS, STAGES], ids=["zero", "pipeline"])
+@pytest.mark.parametrize("name", ["numbered", "linen.remat"])
+def test_blocks_may_differ_in_numbers_within_calls(name, axis):
+    model = Numbered if name == "numbered" else partial(found.in_linen, has_remat=True)
+    program = own.compile_own(scheme_of(axis), model=model)
+    assert axis == STAGES or not program.task.block_use.obstacle
+    assert_trains_as_written(program, {"model": model})
+
+
+class Writing(Listed):
+    def run(self, x, mask):
+        buffer = jax.new_ref(jnp.zeros_like(x))
+        buffer[...] = super().run(x, mask)
+        return buffer[...]
+
+
+def test_a_trace_that_writes_to_a_ref_is_not_run_again():
+    task = own.make_own_task(scheme_of(SHARDS), model=Writing)
+    assert "a `Ref`" in task.block_use.obstacle
+    with pytest.raises(ValueError, match="a `Ref`"):
+        own.make_own_task(scheme_of(remat="block"), model=Writing)
+
+
 FURTHER = {
     "statistics": {"model": partial(Listed, norm=nnx.BatchNorm)},
     "stacked statistics": {"model": partial(found.Scanned, norm=nnx.BatchNorm)},
