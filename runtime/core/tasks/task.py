@@ -44,6 +44,7 @@ from diamond.runtime.core.models.frozen_base import narrow_base
 from diamond.runtime.core.models.functional import select_submodule
 from diamond.runtime.core.models.modes import evaluating
 from diamond.runtime.core.models.stacked import with_stacked_blocks
+from diamond.runtime.core.models.traced_blocks import TracedBlocks
 from diamond.runtime.core.tasks.block_search import find_blocks
 from diamond.runtime.core.tasks.build_task import build_task, make_training_loss
 from diamond.runtime.core.tasks.built_in import make_built_in_task
@@ -238,7 +239,10 @@ def _cut_trace(
     parts = make_section_parts(
         whole, stateless, full.num_blocks, train.remat, shapes, may_pack
     )
-    raise_findings(check_own_depth(scheme, axis, strategy, full.num_blocks, name))
+    findings = check_own_depth(scheme, axis, strategy, full.num_blocks, name)
+    raise_findings(
+        replace(x, message=x.message + _locate_blocks(full)) for x in findings
+    )
     stacked, chunk_blocks = _stack_blocks(scheme, strategy, full, name)
     task = build_task(train, stacked, objective, optimizer, full.num_blocks, inputs)
     if not is_torch and any(iter_active_strategies(scheme, Zero)):
@@ -246,6 +250,15 @@ def _cut_trace(
         stacks = (x.path for x in list_tensors(task) if x.is_stacked)
         task = task._replace(layer_dims=dict.fromkeys(stacks, 0))
     return task._replace(pipeline_parts=lambda *_: parts, stage_blocks=chunk_blocks)
+
+
+def _locate_blocks(model: FunctionalModule) -> str:
+    """Says which layers are the blocks, since a first or last one may be none."""
+    blocks = model.router
+    if not isinstance(blocks, TracedBlocks) or blocks.is_scanned:
+        return ""
+    first, *_, last = map("/".join, next(iter(blocks.parameters.values())).places)
+    return f" (the layers that compute one function go from `{first}` to `{last}`)"
 
 
 def _split_parts(

@@ -119,7 +119,7 @@ def test_an_exchange_refuses_what_the_language_refuses(rule) -> None:
 def test_a_refusal_has_the_code_the_reason_and_the_way_out() -> None:
     with pytest.raises(
         ValueError,
-        match=r"^D056: `dgc` over `host` cannot be combined with `local`: .*; use ",
+        match=r"^D056: `dgc` over `host` cannot be combined with `local`: .*; write ",
     ):
         exchange.local(AXIS, every=4, compression=Dgc())
     with pytest.raises(ValueError, match=r"^D055: `sign` .* `gossip`: .*; expected "):

@@ -16,6 +16,7 @@ import jax.numpy as jnp
 import optax
 
 from diamond.compiler.backend.compat import iter_equations, iter_inner_jaxprs
+from diamond.compiler.parallelism.stages.block_paths import find_layer_dims
 from diamond.compiler.step.model_variables import get_variables_init, join_trees
 from diamond.compiler.step.task import (
     EXAMPLE_INDICES,
@@ -200,6 +201,9 @@ def _make_update_computation(scheme: Scheme, task: Task) -> Computation:
     small = _shrink(params)
     terms = [train.optimizer, train.adapt, *train.groups]
     words = [format_term(term) for term in terms if term is not None]
+    # The stacks of a `scan` keep their shapes in a pipeline, but are updated by rows.
+    if task.stage_blocks and find_layer_dims(task.block_use.path):
+        words.append("by blocks")
     return Computation(
         update,
         (params, params),

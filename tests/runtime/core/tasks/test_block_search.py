@@ -22,6 +22,13 @@ from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.dsl.vocabulary.training import Group
 from diamond.runtime.core.reference import ReferenceEngine
 from diamond.runtime.core.tasks.task import make_task
+from diamond.runtime.core.tasks.user_code.digests import (
+    Likeness,
+    compare_code,
+    digest_code,
+)
+from diamond.runtime.core.tasks.user_code.own_code import list_own_code
+from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from tests.helpers import found_blocks as found
 from tests.helpers import own_blocks as own
 from tests.helpers.found_blocks import DEPTH, Listed
@@ -222,6 +229,30 @@ def test_blocks_may_differ_in_numbers_within_calls(name, axis):
     program = own.compile_own(scheme_of(axis), model=model)
     assert axis == STAGES or not program.task.block_use.obstacle
     assert_trains_as_written(program, {"model": model})
+
+
+class Later(Listed):
+    def run(self, x, mask):
+        for index, block in enumerate(self.body.layers):
+            x = block(x, mask if index else None)
+        return x
+
+
+@pytest.mark.slow
+def test_a_first_layer_that_differs_is_named_as_no_block():
+    with pytest.raises(LegalityError, match=r"3 blocks .* go from `body/layers/1/"):
+        own.make_own_task(scheme_of(STAGES), model=Later)
+
+
+@pytest.mark.slow
+def test_a_pipeline_does_not_pass_for_another_optimizer_of_a_scan():
+    def describe(*axes):
+        scheme, optimizer = scheme_of(*axes), optax.adam(0.1)
+        task = own.make_own_task(scheme, optimizer=optimizer, **STACKS)
+        parts, shapes = UserParts(optimizer=optimizer), Tokens().example_shapes()
+        return digest_code(list_own_code(scheme, task, parts, shapes))
+
+    assert compare_code(describe(), describe(STAGES))[0] != Likeness.DIFFERENT
 
 
 class Writing(Listed):
