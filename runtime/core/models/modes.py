@@ -42,6 +42,7 @@ class Mode(enum.IntEnum):
 
 
 _mode = contextvars.ContextVar("mode", default=Mode.TRAINING)
+_is_returned = contextvars.ContextVar("is_returned", default=False)
 _doubts = contextvars.ContextVar[list[str] | None]("doubts", default=None)
 
 
@@ -58,6 +59,22 @@ def evaluating(mode: Mode = Mode.EVALUATION) -> Iterator[None]:
         yield
     finally:
         _mode.reset(token)
+
+
+@contextlib.contextmanager
+def returning() -> Iterator[None]:
+    """Rebuilds models for the user to keep, unless an evaluation asks for them."""
+    token = _is_returned.set(get_mode() == Mode.TRAINING)
+    try:
+        with evaluating():
+            yield
+    finally:
+        _is_returned.reset(token)
+
+
+def is_returned() -> bool:
+    """Returns whether the model that is being rebuilt goes to the user."""
+    return _is_returned.get()
 
 
 @contextlib.contextmanager

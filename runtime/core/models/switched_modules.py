@@ -3,6 +3,9 @@
 A switch that is a field is replaced, also in a config or a submodule. For a switch that
 is an argument, the module gets a subclass whose `__call__` passes it. A module of Linen
 also needs permission to update its batch statistics, and the mesh axes that pool them.
+
+A model that the user gets back may be pickled, compared with the original, or trained
+again. So it keeps its class, and one of NNX gets no change that `train()` cannot undo.
 """
 
 import copy
@@ -11,7 +14,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 from flax import linen, nnx
@@ -27,6 +30,7 @@ from diamond.runtime.core.models.modes import (
     choose_value,
     find_switches,
     get_mode,
+    is_returned,
     note_doubt,
     set_switches,
 )
@@ -41,6 +45,8 @@ def switch_model(model: Any) -> Any:
     is_evaluated = mode != Mode.TRAINING
     if not isinstance(model, nnx.Module):
         model = _switch_fields(model, mode)
+    elif not is_evaluated:
+        _doubt_nnx_mode(model)
     root = model.to_nnx__module if isinstance(model, nnx.bridge.ToNNX) else model
     has_switch = bool(_find_call_switches(_get_written_class(root)))
     for _, layer in nnx.iter_graph(model):
@@ -49,9 +55,9 @@ def switch_model(model: Any) -> Any:
         if isinstance(layer, nnx.bridge.ToNNX):
             is_overridden = is_evaluated and layer is not model and not has_switch
             _switch_linen(layer, Mode.OVERRIDING if is_overridden else own_mode)
-        elif isinstance(layer, nnx.Module):
+        elif isinstance(layer, nnx.Module) and not is_returned():
             _switch_nnx(layer, own_mode)
-    if has_switch and not isinstance(model, nnx.Module):
+    if has_switch and not isinstance(model, nnx.Module) and not is_returned():
         switched = copy.copy(model)
         _switch_call(switched, mode)
         # Equinox registers each subclass as a pytree, but not every library does.
@@ -65,6 +71,27 @@ def pool_linen_statistics(model: Any, axes: tuple[str, ...]) -> None:
     for _, layer in nnx.iter_graph(model):
         if isinstance(layer, _SwitchedLinen):
             layer.to_nnx__axes = axes
+
+
+def _doubt_nnx_mode(model: nnx.Module) -> None:
+    """Notes a model of NNX that is trained after `eval()`, as a returned one may be."""
+    values = [
+        value
+        for _, layer in nnx.iter_graph(model)
+        if isinstance(layer, nnx.Module)
+        and not type(layer).__module__.startswith(("diamond.", "flax."))
+        and isinstance(value := vars(layer).get("deterministic"), bool)
+    ]
+    values += [
+        layer.deterministic
+        for _, layer in nnx.iter_graph(model)
+        if isinstance(layer, nnx.Dropout) and layer.rate and layer.rngs is None
+    ]
+    if values and all(values):
+        note_doubt(
+            f"`{type(model).__name__}` is in evaluation mode, so it trains without "
+            "dropout: call `model.train()` first"
+        )
 
 
 def _switch_nnx(layer: nnx.Module, mode: Mode) -> None:
@@ -118,8 +145,13 @@ def _derive_switched(cls: type, mode: Mode) -> type:
 
 
 def _switch_linen(layer: Any, mode: Mode) -> None:
-    layer.to_nnx__module = _switch_fields(layer.to_nnx__module, mode)
+    module, earlier = layer.to_nnx__module, vars(layer).get("to_nnx__returned")
+    if earlier is not None and module is earlier.evaluated:
+        module = earlier.written
+    layer.to_nnx__module = switched = _switch_fields(module, mode)
     layer.to_nnx__mode, layer.to_nnx__axes = mode, ()
+    returned = _ReturnedLinen(module, switched, mode) if is_returned() else None
+    layer.to_nnx__returned = returned
     if not isinstance(layer, _SwitchedLinen):
         cls: type = type(layer)
         object.__setattr__(layer, "__class__", _derive_linen(cls))
@@ -132,6 +164,14 @@ def _derive_linen(cls: type) -> type:
     return derive_class(cls, (cls, _SwitchedLinen), {})
 
 
+class _ReturnedLinen(NamedTuple):
+    """A module of Linen in both modes, so that the user can change between them."""
+
+    written: Any
+    evaluated: Any
+    mode: Mode  # That of `evaluated`.
+
+
 class _SwitchedLinen(nnx.bridge.ToNNX):
     """Calls a module of Linen in one mode.
 
@@ -140,6 +180,18 @@ class _SwitchedLinen(nnx.bridge.ToNNX):
 
     to_nnx__mode: Mode
     to_nnx__axes: tuple[str, ...]
+    to_nnx__returned: _ReturnedLinen | None
+
+    # NNX's `train` and `eval` set this attribute in each submodule that has it.
+    deterministic = None
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name != "deterministic":
+            super().__setattr__(name, value)
+        elif (returned := self.to_nnx__returned) is not None:
+            self.to_nnx__mode = returned.mode if value else Mode.TRAINING
+            if any(self.to_nnx__module is x for x in returned[:2]):
+                self.to_nnx__module = returned.evaluated if value else returned.written
 
     def __call__(
         self, *args: Any, method: Any = None, mutable: Any = None, **kwargs: Any
@@ -230,23 +282,26 @@ def _switch_fields(model: Any, mode: Mode) -> Any:
     return model
 
 
-def _switch_field(name: Any, value: Any, trains: bool, seen: dict[int, Any]) -> Any:
+def _switch_field(
+    name: Any, value: Any, trains: bool, seen: dict[int, tuple[Any, Any]]
+) -> Any:
     """Returns a copy with the switches in it set, or the value if none would change.
 
-    `seen` has the result for each object so far, so that shared modules stay shared.
+    `seen` has each object so far with its result, so that shared modules stay shared.
+    It keeps the object alive, since Python gives the `id` of a freed one to another.
     """
     if isinstance(value, bool):
         return SWITCHES[name] == trains if name in SWITCHES else value
     if id(value) not in seen:
-        seen[id(value)] = value
+        seen[id(value)] = value, value
         changes = {
             key: switched
             for key, part in _iter_parts(value)
             if (switched := _switch_field(key, part, trains, seen)) is not part
         }
         if changes:
-            seen[id(value)] = _replace_parts(value, changes)
-    return seen[id(value)]
+            seen[id(value)] = value, _replace_parts(value, changes)
+    return seen[id(value)][1]
 
 
 def _iter_parts(value: Any) -> Iterator[tuple[Any, Any]]:

@@ -42,7 +42,7 @@ from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.core.models import FunctionalModule
 from diamond.runtime.core.models.factored_logits import FactoredLogits, TargetLogits
 from diamond.runtime.core.models.mixture import apply_with_metrics, prepare_evaluation
-from diamond.runtime.core.models.modes import evaluating
+from diamond.runtime.core.models.modes import evaluating, returning
 from diamond.runtime.core.tasks.block_use import route_blocks
 from diamond.runtime.core.tasks.losses import apply_example_weights, make_example_losses
 from diamond.runtime.core.tasks.metrics import (
@@ -105,7 +105,7 @@ def build_task(
     tx, traits = make_optimizer(train, model, optimizer, num_stacked)
     check_dtypes(model, train.precision)
     # Users get the module as they wrote it.
-    merge = evaluating()(functools.partial(_merge_measured, model))
+    merge = returning()(functools.partial(_merge_measured, model))
     model = route_blocks(model, objective, train, shapes, cuts_blocks=cuts_blocks)
     make_loss = functools.partial(make_training_loss, model, objective)
     task = Task(

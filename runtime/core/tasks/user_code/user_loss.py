@@ -4,6 +4,7 @@ The loss may return a scalar, a `diamond.Mean` or a sum of these, optionally pai
 a dict `aux` of such values to log.
 """
 
+import contextlib
 import math
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -76,7 +77,7 @@ def check_user_loss(
     shapes: BatchShapes,
     read_batch: ReadBatch | None,
     mode: Mode,
-) -> tuple[Task, list[str], set[str]]:
+) -> tuple[Task, list[str], set[str], Mode]:
     """Validates a user-defined loss and adapts the task to its return type.
 
     Warns if the loss does not decompose over examples but batches will be split.
@@ -87,11 +88,12 @@ def check_user_loss(
         scheme: Training configuration, which determines how batches are split.
         shapes: Shapes and dtypes of a batch.
         read_batch: Returns a real batch to test the loss on. None without data.
-        mode: That in which the loss is evaluated.
+        mode: That in which the loss is evaluated, if it can be.
 
     Returns:
         A task whose `loss` returns a scalar, the names of the loss and of the values
-        that it logs, and those of them that are not means over examples.
+        that it logs, those of them that are not means over examples, and the mode in
+        which to evaluate it.
 
     Raises:
         ValueError: If the return type is unsupported, or the weight of a `Mean` depends
@@ -99,14 +101,23 @@ def check_user_loss(
     """
     params = task.abstract_params()
     trained = jax.jit(task.loss).trace(params, dict(shapes))
-    evaluated = jax.jit(evaluating(mode)(task.loss)).trace(params, dict(shapes))
+    wanted_mode = mode
+    evaluated, mode = _trace_evaluation(task.loss, params, shapes, wanted_mode)
     output = jax.eval_shape(task.loss, params, dict(shapes))
     if len({jax.tree.structure(x) for x in (output, evaluated.out_info)}) > 1:
         raise ValueError(
             "the loss returns other values in an evaluation than in training: return "
             "the same kind of loss, and the same keys in `aux`, whatever `train` is"
         )
-    check_evaluation_draws(evaluated.jaxpr, may_sample=mode == Mode.EVALUATION)
+    if mode == wanted_mode:
+        check_evaluation_draws(evaluated.jaxpr, may_sample=mode == Mode.EVALUATION)
+    else:
+        warn_user(
+            "the loss fails if the model is switched to evaluation, so held-out "
+            "metrics use the model as in training and may be wrong: write "
+            "`loss(model, batch, train=True)`, pass `train` to the model, and handle "
+            "what it returns where `train` is false"
+        )
     task = _adapt_to_output(task, output)
     _, aux = split_aux(output)
     names = ["loss", *aux]
@@ -139,7 +150,27 @@ def check_user_loss(
             "`diamond.Mean(sum, weight)`; if a term compares or pools examples, use "
             "`diamond.gather_batch`"
         )
-    return task._replace(differentiable_gathers=gathered), names, coupled
+    return task._replace(differentiable_gathers=gathered), names, coupled, mode
+
+
+def _trace_evaluation(
+    loss: Callable[..., Any], params: Params, shapes: BatchShapes, mode: Mode
+) -> tuple[Any, Mode]:
+    """Returns the trace of a loss in an evaluation, and the mode that it allows.
+
+    A loss without a switch may need what the model returns only in training, such as an
+    auxiliary output. It then keeps the switches that it passes, or else all of them.
+    """
+
+    def trace(mode: Mode) -> tuple[Any, Mode]:
+        return jax.jit(evaluating(mode)(loss)).trace(params, dict(shapes)), mode
+
+    if mode != Mode.OVERRIDING:
+        return trace(mode)
+    for attempt in (Mode.OVERRIDING, Mode.EVALUATION):
+        with contextlib.suppress(Exception):  # The user's code may fail in any way.
+            return trace(attempt)
+    return trace(Mode.TRAINING)
 
 
 def _differ(*jaxprs: Any) -> bool:

@@ -187,7 +187,7 @@ class UserParts:
         if scheme.train.precision == "bf16":
             fp32_train = replace(scheme.train, precision="fp32")
             exact_task = build(replace(scheme, train=fp32_train), loss=loss)
-        checked, names, coupled = check_user_loss(
+        checked, names, coupled, mode = check_user_loss(
             task, exact_task, scheme, shapes, read_batch, mode
         )
         task = checked._replace(has_own_derivatives=_differentiates(task, shapes))

@@ -2,6 +2,7 @@
 
 import copy
 import functools
+import pickle
 import warnings
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -12,6 +13,7 @@ import numpy as np
 import optax
 import pytest
 from flax import linen, nnx, struct
+from flax.core import FrozenDict
 
 import diamond
 from diamond.dsl.diagnostics.diagnostic import DiamondWarning
@@ -393,3 +395,116 @@ def test_a_block_in_linen_updates_its_statistics_under_remat():
     state, _ = program.step(program.init(jax.random.key(0)), BATCH)
     mean = state.variables["blocks"]["0"]["BatchNorm_0"]["mean"]
     np.testing.assert_allclose(mean, 0.01 * X.mean(0), 1e-5)
+
+
+def test_nested_frozen_configs_stay_apart():
+    configs = [FrozenDict(layer={"deterministic": False, "n": n}) for n in range(9)]
+    model = nnx.bridge.ToNNX(Configured(tuple(configs), lambda configs: configs))
+    found = [config.unfreeze() for config in rebuild(model, Mode.EVALUATION)()]
+    assert found == [{"layer": {"deterministic": True, "n": n}} for n in range(9)]
+
+
+class TwoHeads(nnx.Module):
+    """Has an auxiliary output in training, as Inception does."""
+
+    def __init__(self, rngs):
+        self.w = nnx.Param(jnp.ones(()))
+
+    def __call__(self, x, train=True):
+        y = self.w * x.mean()
+        return (y, 2 * y) if train else y
+
+
+@pytest.mark.parametrize("passed", [{"train": True}, {}])
+def test_a_loss_that_needs_the_outputs_of_training_gets_a_warning(passed):
+    def loss(model, batch):
+        y, auxiliary = model(batch["x"], **passed)
+        return y + auxiliary
+
+    with pytest.warns(DiamondWarning, match=r"loss\(model, batch, train=True\)"):
+        program, state = start(TwoHeads, loss)
+    assert program.evaluate(state, BATCH)["loss"] == pytest.approx(3 * X.mean())
+    assert program.step(state, BATCH)[1]["loss"] == pytest.approx(3 * X.mean())
+
+
+class ByArgument(nnx.Module):
+    def __init__(self, rngs=None):
+        self.w = nnx.Param(jnp.ones(()))
+
+    def __call__(self, x, train=True):
+        return self.w * x * (1 + train)
+
+
+class ByField(nnx.Module):
+    def __init__(self, name="training"):
+        self.w, self.name = nnx.Param(jnp.ones(())), name
+        setattr(self, name, SWITCHES[name])
+
+    def __call__(self, x):
+        return self.w * x * (1 + (getattr(self, self.name) == SWITCHES[self.name]))
+
+
+class TreeByArgument(struct.PyTreeNode):
+    w: Any
+
+    def __call__(self, x, train=True):
+        return self.w * x * (1 + train)
+
+
+class InLinen(linen.Module):
+    deterministic: bool = False
+
+    @linen.compact
+    def __call__(self, x, train=True):
+        w = self.param("w", linen.initializers.ones, ())
+        return w * x * (1 + (train and not self.deterministic))
+
+
+class AroundLinen(nnx.Module):
+    def __init__(self, rngs):
+        self.net = bridge(InLinen())(rngs)
+
+    def __call__(self, x):
+        return self.net(x)
+
+
+def mean_loss(model, batch):
+    return model(batch["x"]).mean()
+
+
+def get_back(model):
+    program, state = start(model, mean_loss)
+    assert program.evaluate(state, BATCH)["loss"] == pytest.approx(X.mean())
+    return program.model(state)
+
+
+@pytest.mark.parametrize("make", [ByArgument, lambda: TreeByArgument(jnp.ones(()))])
+def test_a_returned_model_has_the_class_of_its_author(make):
+    returned = pickle.loads(pickle.dumps(get_back(make())))
+    assert type(returned) is type(make())
+    assert jax.tree.leaves(jax.tree.map(jnp.subtract, returned, make())) == [0]
+    assert (returned(1.0), returned(1.0, train=False)) == (2, 1)
+
+
+@pytest.mark.parametrize("model", [bridge(InLinen()), AroundLinen])
+def test_a_returned_model_of_linen_follows_train_and_eval(model):
+    returned = get_back(model)
+    assert returned(1.0) == 1
+    returned.train()
+    assert returned(1.0) == 2
+    returned.eval()
+    assert returned(1.0) == 1
+
+
+@pytest.mark.parametrize("model", [ByField(), bridge(InLinen())])
+def test_a_returned_model_trains_again_with_its_fields_as_written(model):
+    program, state = start(get_back(model), mean_loss)
+    assert program.step(state, BATCH)[1]["loss"] == pytest.approx(2 * X.mean())
+
+
+def test_a_returned_model_that_needs_train_gets_a_warning():
+    returned = get_back(ByField("deterministic"))
+    [message] = list_warnings(returned, mean_loss)
+    assert "`model.train()`" in message
+    returned.train()
+    assert not list_warnings(returned, mean_loss)
