@@ -74,20 +74,16 @@ def pool_linen_statistics(model: Any, axes: tuple[str, ...]) -> None:
 
 
 def _doubt_nnx_mode(model: nnx.Module) -> None:
-    """Notes a model of NNX that is trained after `eval()`, as a returned one may be."""
-    values = [
-        value
-        for _, layer in nnx.iter_graph(model)
-        if isinstance(layer, nnx.Module)
-        and not type(layer).__module__.startswith(("diamond.", "flax."))
-        and isinstance(value := vars(layer).get("deterministic"), bool)
-    ]
-    values += [
-        layer.deterministic
-        for _, layer in nnx.iter_graph(model)
-        if isinstance(layer, nnx.Dropout) and layer.rate and layer.rngs is None
-    ]
-    if values and all(values):
+    """Notes a model that has no random streams and is trained after `eval()`."""
+    values = []
+    for _, node in nnx.iter_graph(model):
+        if isinstance(node, nnx.RngState):
+            return
+        is_library = type(node).__module__.startswith(("diamond.", "flax."))
+        is_dropout = isinstance(node, nnx.Dropout) and bool(node.rate)
+        if isinstance(node, nnx.Module) and (is_dropout or not is_library):
+            values.append(vars(node).get("deterministic"))
+    if {value for value in values if isinstance(value, bool)} == {True}:
         note_doubt(
             f"`{type(model).__name__}` is in evaluation mode, so it trains without "
             "dropout: call `model.train()` first"
@@ -161,7 +157,16 @@ def _switch_linen(layer: Any, mode: Mode) -> None:
 def _derive_linen(cls: type) -> type:
     if cls is nnx.bridge.ToNNX:
         return _SwitchedLinen
-    return derive_class(cls, (cls, _SwitchedLinen), {})
+
+    def reduce(self: Any) -> tuple[Any, ...]:
+        # Pickle finds a class by its name, which leads to `cls` alone.
+        return _allocate_linen, (cls,), self.__getstate__()
+
+    return derive_class(cls, (cls, _SwitchedLinen), {"__reduce__": reduce})
+
+
+def _allocate_linen(cls: type) -> Any:
+    return object.__new__(_derive_linen(cls))
 
 
 class _ReturnedLinen(NamedTuple):

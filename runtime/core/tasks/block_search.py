@@ -88,7 +88,10 @@ def find_blocks(
             )
     use = BlockUse(reason, path=path)
     if parameters:
-        with evaluating():
+        try:
+            with evaluating():
+                traces = training, trace_loss({})
+        except Exception:  # `check_user_loss` reports a loss that cannot be switched.
             traces = training, trace_loss({})
         use = _describe_use(blocks, traces, path, moves_blocks)
     return model._replace(router=blocks, num_blocks=blocks.length, block_use=use)

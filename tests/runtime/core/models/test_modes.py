@@ -427,6 +427,28 @@ def test_a_loss_that_needs_the_outputs_of_training_gets_a_warning(passed):
     assert program.step(state, BATCH)[1]["loss"] == pytest.approx(3 * X.mean())
 
 
+class LayersWithTwoHeads(nnx.Module):
+    def __init__(self, rngs):
+        self.layers = nnx.List([nnx.Linear(5, 5, rngs=rngs) for _ in range(2)])
+
+    def __call__(self, x, train=True):
+        for layer in self.layers:
+            x = layer(x)
+        return (x, 2 * x) if train else x
+
+
+def test_blocks_are_found_for_a_loss_that_needs_the_outputs_of_training():
+    def loss(model, batch):
+        y, auxiliary = model(batch["x"])
+        return jnp.mean(y + auxiliary)
+
+    scheme = diamond.loads(
+        "mesh { a = 2 }\nparallelism { pipeline(microbatches = 2) over a }\ntrain { }"
+    )
+    with pytest.warns(DiamondWarning, match="the loss fails if the model is switched"):
+        diamond.compile(scheme, LayersWithTwoHeads, loss, SGD, batch=BATCH)
+
+
 class ByArgument(nnx.Module):
     def __init__(self, rngs=None):
         self.w = nnx.Param(jnp.ones(()))
@@ -460,9 +482,13 @@ class InLinen(linen.Module):
         return w * x * (1 + (train and not self.deterministic))
 
 
+class OwnBridge(nnx.bridge.ToNNX):
+    pass
+
+
 class AroundLinen(nnx.Module):
     def __init__(self, rngs):
-        self.net = bridge(InLinen())(rngs)
+        self.net = OwnBridge(InLinen(), rngs=rngs).lazy_init(X)
 
     def __call__(self, x):
         return self.net(x)
@@ -488,7 +514,7 @@ def test_a_returned_model_has_the_class_of_its_author(make):
 
 @pytest.mark.parametrize("model", [bridge(InLinen()), AroundLinen])
 def test_a_returned_model_of_linen_follows_train_and_eval(model):
-    returned = get_back(model)
+    returned = pickle.loads(pickle.dumps(get_back(model)))
     assert returned(1.0) == 1
     returned.train()
     assert returned(1.0) == 2
