@@ -258,7 +258,8 @@ MEANS = {
     "decay": lambda model, batch: (
         squares(model, batch) + 0.1 * jnp.sum(model.kernel[...] ** 2)
     ),
-    "noise": lambda model, batch: jnp.mean(
+    # A loss that takes `train` may draw noise in an evaluation without a warning.
+    "noise": lambda model, batch, train=True: jnp.mean(
         model(batch["x"] + jax.random.normal(jax.random.key(0), batch["x"].shape)) ** 2
     ),
 }
