@@ -3,6 +3,7 @@
 import importlib.util
 import itertools
 import json
+import logging
 import signal
 import socket
 import subprocess
@@ -158,6 +159,40 @@ def test_datasets_of_one_iterator_begin_alike_and_do_not_disturb_each_other():
     second = diamond.dataset(iterator)
     assert read(second, range(4)) == expected[:16]
     assert read(first, [2]) == expected[8:12]
+
+
+def test_a_loader_begins_with_the_epoch_that_it_was_given():
+    def make():
+        stream = Stream(buffer=7)
+        stream.set_epoch(2)
+        return diamond.dataset(stream, batch=4)
+
+    whole = make()
+    assert read(whole, range(12)) == STREAMED[44:92]
+    assert read(resume(make(), 7, save(whole, 7)), range(7, 12)) == STREAMED[72:92]
+
+
+@pytest.mark.parametrize("num_steps", [0, 7])
+def test_moving_a_loader_that_a_dataset_has_read_is_announced(num_steps):
+    iterator, stream = iter(Batches()), Stream()
+    for loader, batch, move in (
+        (iterator, None, lambda: iterator.set_state(bytes([12]))),
+        (stream, 4, lambda: stream.set_epoch(5)),
+    ):
+        first = read(diamond.dataset(loader, batch=batch), [0])
+        read(diamond.dataset(loader, batch=batch), range(num_steps))
+        move()
+        with pytest.warns(UserWarning, match="earlier `diamond.dataset`.*new loader"):
+            assert read(diamond.dataset(loader, batch=batch), [0]) == first
+
+
+def test_moving_a_loader_between_its_dataset_and_the_run_is_announced():
+    iterator = iter(Batches())
+    data = diamond.dataset(iterator)
+    iterator.set_state(bytes([12]))
+    data = data.for_process(0, lambda digest: [digest])
+    with pytest.warns(UserWarning, match="state or epoch has changed"):
+        assert read(data, [0]) == shuffle(0, count=20)[:4]
 
 
 def test_a_resume_that_cannot_be_exact_is_announced(monkeypatch):
@@ -473,6 +508,75 @@ def test_a_real_loader_goes_on_from_its_state_twice(kind, tmp_path):
         assert read(data, range(step, step + 3)) == expected[8 * step :][:24]
         data = resume(make(), step + 3, save(data, step + 3))
         assert read(data, range(step + 3, 40)) == expected[8 * (step + 3) :]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("libraries")
+@pytest.mark.parametrize("kind", ["streamed", "stateful_stream", "stateful_sampler"])
+def test_a_real_loader_begins_with_the_epoch_that_it_was_given(kind, tmp_path):
+    make = real_loaders.LOADERS[kind]
+    loader, batch = make(tmp_path, 0, 1)
+    expected = read(diamond.dataset(loader, batch=batch), range(24, 40))
+    loader, batch = make(tmp_path, 0, 1)
+    parts = loader, getattr(loader, "dataset", None), getattr(loader, "sampler", None)
+    next(x for x in parts if hasattr(x, "set_epoch")).set_epoch(2)
+    assert read(diamond.dataset(loader, batch=batch), range(16)) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("libraries")
+@pytest.mark.parametrize("epoch", [0, 2])
+@pytest.mark.parametrize("workers", [None, 0, 2])
+def test_a_real_stream_begins_at_the_state_that_it_was_given(workers, epoch, tmp_path):
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    def make(epoch=0):
+        stream, _ = real_loaders.streamed(tmp_path, 0, 1, buffer=0)
+        stream.set_epoch(epoch)
+        if workers is None:
+            return stream
+        return StatefulDataLoader(stream, None, num_workers=workers)
+
+    def start_at_state(loader):
+        loader.load_state_dict(state)
+        return diamond.dataset(loader, batch=8)
+
+    expected = read(diamond.dataset(make(epoch), batch=8), range(17))[6:][:128]
+    used = make(epoch)
+    iterator = iter(used)
+    assert len([*itertools.islice(iterator, 6)]) == 6
+    state, loader = used.state_dict(), make()
+    whole = start_at_state(loader)
+    assert read(whole, range(16)) == expected
+    resumed = resume(start_at_state(make()), 3, save(whole, 3))
+    assert read(resumed, range(3, 16)) == expected[24:]
+    # A notebook's cell may be run again, and may look at the data.
+    next(iter(loader))
+    assert read(diamond.dataset(loader, batch=8), [0]) == expected[:8]
+    assert read(start_at_state(loader), [0]) == expected[:8]
+    next(iterator)
+    state = used.state_dict()
+    with pytest.warns(UserWarning, match="earlier `diamond.dataset`"):
+        start_at_state(loader)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("libraries")
+def test_a_lost_shuffle_buffer_is_reported_only_if_it_stays_lost(
+    tmp_path, monkeypatch, caplog
+):
+    def make():
+        return diamond.dataset(real_loaders.streamed(tmp_path, 0, 1)[0], batch=8)
+
+    entries = save(make(), 5)
+    logger = logging.getLogger("datasets.iterable_dataset")
+    monkeypatch.setattr(logger, "handlers", [caplog.handler])
+    read(resume(make(), 5, entries), range(5, 20))
+    assert "shuffle buffer" not in caplog.text
+    monkeypatch.setattr(batches, "MAX_REPLAYED_EXAMPLES", 7)
+    with pytest.warns(UserWarning, match="shuffle buffer"):
+        read(resume(make(), 5, entries), [5])
+    assert "shuffle buffer" in caplog.text
 
 
 def start_processes(kind, folder, size, *names):

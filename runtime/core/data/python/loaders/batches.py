@@ -11,6 +11,7 @@ followed it. If the restored loader yields others, its epoch is read again up to
 
 import contextlib
 import hashlib
+import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -63,6 +64,25 @@ def as_data_error(subject: str) -> Iterator[None]:
     except Exception as error:
         kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
         raise DataError(f"{subject}: {kind}{error}") from error
+
+
+@contextlib.contextmanager
+def _hide_buffer_warning() -> Iterator[None]:
+    """Hides the warning of Hugging Face that a restored state lacks a shuffle buffer.
+
+    It would mislead while a state is only tried, since the epoch is read again if
+    examples are missing. It does appear if the run then goes on from that state.
+    """
+
+    def is_shown(record: logging.LogRecord) -> bool:
+        return "without the buffer content" not in str(record.msg)
+
+    logger = logging.getLogger("datasets.iterable_dataset")
+    logger.addFilter(is_shown)
+    try:
+        yield
+    finally:
+        logger.removeFilter(is_shown)
 
 
 class LoaderBatches:
@@ -209,7 +229,10 @@ class LoaderBatches:
             self._move(mark)  # Nothing could show that the state is incomplete.
             return
         try:
-            with as_data_error("the loader cannot go on from its state"):
+            with (
+                as_data_error("the loader cannot go on from its state"),
+                _hide_buffer_warning(),
+            ):
                 self._move(mark)
                 if mark.digests and self._yields_digests(mark):
                     return

@@ -13,15 +13,20 @@ A state that is given to a dataset or a loader takes effect with its next iterat
 import contextlib
 import copy
 import json
+import numbers
 import weakref
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.core.data.python.loaders.states import decode_state, encode_state
 from diamond.runtime.core.data.python.user_rows import is_map_style
 
 _METHODS = ("state_dict", "load_state_dict"), ("get_state", "set_state")
+# No method reports a state that waits for the next iterator. A dataset of Hugging Face,
+# a `StatefulDataLoader` and a `nodes.Loader` keep it in these attributes.
+_PENDING = "_starting_state_dict", "next_iter_state", "_next_iter_state_dict"
 _END = object()
 
 
@@ -29,8 +34,8 @@ class Position(NamedTuple):
     """Where a loader is. Checkpoints store these fields, so they must not change.
 
     Attributes:
-        epoch: The number of times that the loader has ended.
-        num_items: The number of items that it has yielded since.
+        epoch: The loader's first epoch plus the number of times that it has ended.
+        num_items: The number of items that it has yielded in this epoch.
         state: Its encoded state after those.
         epoch_state: Its encoded state before the first of them.
     """
@@ -45,12 +50,28 @@ class Position(NamedTuple):
         return self._replace(num_items=0, state=self.epoch_state)
 
 
+class _Start(NamedTuple):
+    """What a user can set to choose where a loader starts. The state is encoded."""
+
+    epoch: int
+    state: str
+
+
 @dataclass
 class _Usage:
-    """Where a loader was when Diamond first got it, and who has moved it last."""
+    """What Diamond has done with a loader.
+
+    Attributes:
+        origin: Where the loader was when Diamond first got it.
+        first: What the user had set then.
+        reader: Who has moved it last.
+        last: How that reader has left it, if this is known.
+    """
 
     origin: Position
+    first: _Start
     reader: object = None
+    last: _Start | None = None
 
 
 # A program may make several datasets of one loader, as when a notebook's cell is run
@@ -62,7 +83,7 @@ class Cursor:
     """Reads a loader's items without end. Call `move_to` first, unless `is_in_place`.
 
     Attributes:
-        epoch: The number of times that the loader has ended.
+        epoch: The loader's first epoch plus the number of times that it has ended.
 
     Raises:
         ValueError: If the loader has no state.
@@ -74,8 +95,15 @@ class Cursor:
         if id(loader) in _USAGES:
             self._usage = _USAGES[id(loader)]
             return
-        self._begin_epoch(0)
-        self._usage = _Usage(self.tell(), self._token)
+        epoch, pending = _get_epoch(loader), _encode_pending_state(loader)
+        streams = _find_streamed_states(pending)
+        given = getattr(loader, "next_iter_state", None)
+        self._begin_epoch(max([epoch, *(x["epoch"] for x in streams)]))
+        if given and streams:  # Workers do not report the state given to their streams.
+            self._epoch_state = encode_state(given)
+        state = self._epoch_state
+        origin = Position(self.epoch, 0, state, state)
+        self._usage = _Usage(origin, _Start(epoch, pending or state), self._token)
         with contextlib.suppress(TypeError):  # A class with slots may allow none.
             weakref.finalize(loader, _USAGES.pop, id(loader))
             _USAGES[id(loader)] = self._usage
@@ -93,6 +121,10 @@ class Cursor:
     def copy(self) -> "Cursor":
         """Returns another cursor for the same loader, which is not yet in place."""
         self._iterator = None  # This ends any workers that it has started.
+        if self.is_in_place and not self._usage.last and _find_methods(self._loader):
+            # Reading the first batch reports a state that fails, and names the batch.
+            with contextlib.suppress(Exception):
+                self._usage.last = self._get_start()
         other = copy.copy(self)
         other._token = object()
         return other
@@ -100,15 +132,19 @@ class Cursor:
     def tell(self) -> Position:
         """Returns the position after the last item."""
         state = self._get_state() if self._num_items else self._epoch_state
+        self._usage.last = self._get_start(state)
         return Position(self.epoch, self._num_items, state, self._epoch_state)
 
     def move_to(self, position: Position) -> None:
         """Gives the loader an earlier state, which it may not restore exactly."""
-        self._usage.reader = self._token
+        if not self.is_in_place:
+            self._warn_if_moved()
+        self._usage.reader, self._usage.last = self._token, None
         self.epoch, self._num_items, state, self._epoch_state = position
         self._load(state)
 
     def __next__(self) -> Any:
+        self._usage.last = None
         item = next(self._iterator, _END)
         if item is _END:
             self._begin_epoch(self.epoch + 1)
@@ -121,17 +157,48 @@ class Cursor:
         self._num_items += 1
         return item
 
+    def _get_start(self, state: str | None = None) -> _Start:
+        """Returns what is set in the loader. Pass its `state` if that is at hand."""
+        state = _encode_pending_state(self._loader) or state or self._get_state()
+        return _Start(_get_epoch(self._loader), state)
+
+    def _warn_if_moved(self) -> None:
+        """Warns if the user has set an epoch or a state that the origin overrides."""
+        first, last = self._usage.first, self._usage.last
+        if last is None or not _find_methods(self._loader):
+            return
+        epoch, state = self._get_start()
+        is_same_epoch = epoch in (first.epoch, last.epoch)
+        if not (is_same_epoch and state in (first.state, last.state)):
+            warn_user(
+                "the loader's state or epoch has changed since an earlier "
+                "`diamond.dataset` read it, but all datasets of one loader start where "
+                "the first did: make a new loader to start elsewhere"
+            )
+
     def _begin_epoch(self, epoch: int) -> None:
         self.epoch, self._num_items = epoch, 0
         self._set_epoch()
         self._iterator = iter(self._loader)
-        state = json.loads(self._get_state(), object_hook=_reset_streamed_dataset)
+        state = json.loads(self._get_state(), object_hook=self._correct_streamed_state)
         self._epoch_state = json.dumps(state)
+
+    def _correct_streamed_state(self, node: dict[str, Any]) -> dict[str, Any]:
+        """Makes the state of a dataset of Hugging Face stand for an epoch's beginning.
+
+        Until its first item, such a dataset reports the state of its previous iterator,
+        which may be a look that the user took at it. It really starts at the state that
+        it was given, unless that is of another epoch.
+        """
+        if not _is_streamed_state(node):
+            return node
+        pending = _find_streamed_states(_encode_pending_state(self._loader))
+        given = (x for x in pending if x["epoch"] == self.epoch)
+        return next(given, node | {"epoch": -1})
 
     def _set_epoch(self) -> None:
         """Tells the epoch to each part that shuffles by it, as a training loop must."""
-        names = "dataset", "sampler", "batch_sampler"
-        for part in self._loader, *(getattr(self._loader, x, None) for x in names):
+        for part in _list_parts(self._loader):
             if hasattr(part, "set_epoch"):
                 part.set_epoch(self.epoch)
 
@@ -161,14 +228,42 @@ def _find_methods(holder: Any) -> list[Any]:
     return []
 
 
-def _reset_streamed_dataset(node: dict[str, Any]) -> dict[str, Any]:
-    """Makes the state of a dataset of Hugging Face stand for an epoch's beginning.
+def _list_parts(loader: Any) -> list[Any]:
+    names = "dataset", "sampler", "batch_sampler"
+    return [loader, *(getattr(loader, name, None) for name in names)]
 
-    Until its first item, such a dataset reports the state of its previous iterator,
-    which may be a look that the user took at it. It ignores a state of another epoch.
-    """
-    is_streamed = node.keys() == {"examples_iterable", "epoch"}
-    return node | {"epoch": -1} if is_streamed else node
+
+def _get_epoch(loader: Any) -> int:
+    """Returns the latest epoch that `set_epoch` has left in a loader or its parts."""
+    parts = [part for part in _list_parts(loader) if hasattr(part, "set_epoch")]
+    epochs = [getattr(part, "epoch", None) for part in parts]
+    return max([0, *(int(x) for x in epochs if isinstance(x, numbers.Integral))])
+
+
+def _encode_pending_state(loader: Any) -> str:
+    """Returns the state that waits for the next iterator, or "" if it is hidden."""
+    states = [getattr(loader, name) for name in _PENDING if hasattr(loader, name)]
+    if not states:
+        return ""
+    # A stream within a loader of torchdata may have been given a state itself.
+    inner = getattr(getattr(loader, "dataset", None), _PENDING[0], None)
+    return encode_state(states[0] or inner)
+
+
+def _is_streamed_state(node: dict[str, Any]) -> bool:
+    return node.keys() == {"examples_iterable", "epoch"}
+
+
+def _find_streamed_states(state: str) -> list[dict[str, Any]]:
+    """Returns the states of datasets of Hugging Face within an encoded state."""
+    nodes: list[dict[str, Any]] = []
+
+    def collect(node: dict[str, Any]) -> dict[str, Any]:
+        nodes.append(node)
+        return node
+
+    json.loads(state or "null", object_hook=collect)
+    return [*filter(_is_streamed_state, nodes)]
 
 
 @contextlib.contextmanager
