@@ -292,5 +292,5 @@ def test_stages_on_hosts_of_their_own_are_refused() -> None:
     hosted = find_hosted_pipeline(make_scheme(*LAYOUTS["2 x 2"]))
     assert hosted is not None
     program = compile_tied(hosted.join_stages())
-    with pytest.raises(ValueError, match="use `zero` or the mesh engine"):
+    with pytest.raises(ValueError, match="`chip`, or use the mesh engine"):
         cut_model(hosted, program.task, program.executables.batch_shapes)
