@@ -215,7 +215,8 @@ def describe_savings(
         ways.append("several devices for a stage")
     else:
         ways = savings.list_savings(scheme, may_split=may_split)
-    if savings.may_quantize_base(scheme):
+    # A stage with a host of its own has few other ways, so adapters may be worth it.
+    if (is_stage or scheme.train.adapt) and savings.may_quantize_base(scheme):
         ways.append("`lora(base = nf4)` in a new run")
     ways += savings.list_remat_savings(scheme)
     ways += ["more stages"] * is_stage

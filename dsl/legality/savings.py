@@ -4,6 +4,7 @@ Each is one that the scheme lacks, and that the legality rules accept.
 """
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import Fix, SchemePath
@@ -12,6 +13,7 @@ from diamond.dsl.legality.timeline import sort_replicas
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence, Zero
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Parallel, Replicas, Scheme
+from diamond.dsl.vocabulary.training import Lora
 
 # For each value of a setting, these save more than it, and are slower.
 _FURTHER_REMAT = {"none": ("products", "block"), "products": ("block",)}
@@ -51,11 +53,11 @@ def list_remat_savings(scheme: Scheme) -> list[str]:
 
 
 def may_quantize_base(scheme: Scheme) -> bool:
-    """Returns whether the scheme has adapters on a base that could have four bits."""
-    adapt = scheme.train.adapt
-    if adapt is None or adapt.base in ("nf4", "mxfp4"):
+    """Returns whether the scheme lacks, and may have, adapters on four-bit weights."""
+    adapt = scheme.train.adapt or Lora()
+    if adapt.base in ("nf4", "mxfp4"):
         return False
-    return bool(_select(scheme, [_set(("train", "adapt", "base"), "nf4")]))
+    return bool(_select(scheme, [_set(("train", "adapt"), replace(adapt, base="nf4"))]))
 
 
 def _select(scheme: Scheme, changes: Iterable[Fix]) -> list[str]:

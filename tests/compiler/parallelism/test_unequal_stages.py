@@ -288,7 +288,8 @@ def test_an_own_model_and_optimizer_know_of_no_padding(term, depth):
 
 def test_an_own_model_is_not_saved_by_the_cut_of_another():
     scheme, model = piped(TWO, 2, model=THREE), functools.partial(Ladder, blocks=4)
-    with pytest.raises(ValueError, match="remove `model` from the scheme"):
+    refusal = pytest.raises(ValueError, match="remove `model` from the scheme")
+    with jax.enable_x64(True), refusal:
         make_task(scheme, model=model, loss=squares, shapes=SHAPES)
 
 
