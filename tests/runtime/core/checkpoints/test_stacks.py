@@ -22,7 +22,6 @@ from diamond.runtime.core.checkpoints.compatibility import (
     check_identity,
     note_changes,
 )
-from diamond.runtime.core.checkpoints.frozen import Reference
 from diamond.runtime.core.checkpoints.identity import describe_run
 from diamond.runtime.core.checkpoints.leaves import abstract_state, name_leaves
 from diamond.runtime.core.training.saving.restorer import Restorer
@@ -186,8 +185,8 @@ def test_a_stack_of_many_chunks_is_read_in_slices(tmp_path, monkeypatch):
     stack = jax.numpy.arange(4 * 19 * 3, dtype="bfloat16").reshape(4, 19, 3)
     store = CheckpointStore(tmp_path)
     store.save(1, {"params": {"blocks": {"w": stack}}}, meta_of(2, INTERLEAVED))
-    saved = regions.RegionReader(store.path(1), Reference(), {})
-    chunks = saved._open(store.path(1), "params/blocks/w").chunk_layout
+    path, context = store.path(1) / "state", regions.ts.Context()
+    chunks = regions.open_array(path, "params/blocks/w", context).chunk_layout
     assert chunks.read_chunk.shape == (1, 4, 3)
     part = {"params": {"blocks": {"1": {"w": stack[2]}}}}
     assert_same(store.restore_part(1, part), part)
