@@ -10,10 +10,10 @@ from diamond.dsl.legality import fixes
 from diamond.dsl.legality.finding import Fix, SchemePath
 from diamond.dsl.legality.rules import count_errors
 from diamond.dsl.legality.timeline import sort_replicas
+from diamond.dsl.vocabulary.models import Lora
 from diamond.dsl.vocabulary.parallelism import Expert, Pipeline, Sequence, Zero
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
 from diamond.dsl.vocabulary.scheme import Axis, Parallel, Replicas, Scheme
-from diamond.dsl.vocabulary.training import Lora
 
 # For each value of a setting, these save more than it, and are slower.
 _FURTHER_REMAT = {"none": ("products", "block"), "products": ("block",)}
