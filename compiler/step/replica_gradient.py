@@ -133,8 +133,10 @@ class ShardedModel:
         # Equal models share a trace, so everything here must follow from the fields.
         axes, task = self.axes, self.task
         groups = self.groups = find_model_axes(axes)
+        update_axes = self.update_axes or axes
+        self._update_sizes = {axis.name: axis.size for axis in update_axes}
         self.zero = make_zero_group(
-            self.update_axes or axes, self.tensors, [t.leaf for t in self.tables]
+            update_axes, self.tensors, [t.leaf for t in self.tables]
         )
         self.compressed = make_compressed_reduce_scatter(axes, self.tensors, self.seed)
         self.rows = RowGroup(axes, self.tables)
@@ -211,18 +213,16 @@ class ShardedModel:
 
     def clear_padding(self, owned: Leaves) -> Leaves:
         """Sets the padding of the parameters' shards or their gradients to zero."""
-        sizes = {axis.name: axis.size for axis in self.update_axes or self.axes}
-        return clear_padding(owned, self.tensors, sizes)
+        return clear_padding(owned, self.tensors, self._update_sizes)
 
     def clear_optimizer_padding(self, state: Any, owned: Params) -> Any:
         """Does the same for the optimizer's state, in which 0/0 may have left NaN."""
-        sizes = {axis.name: axis.size for axis in self.update_axes or self.axes}
         shards, treedef = jax.tree.flatten(owned)
 
         def clear(x: Any, index: int) -> Any:
             if index < 0 or x.shape != shards[index].shape:
                 return x
-            return clear_padding([x], [self.tensors[index]], sizes)[0]
+            return clear_padding([x], [self.tensors[index]], self._update_sizes)[0]
 
         indices = jax.tree.unflatten(treedef, range(len(shards)))
         return jax.tree.map(clear, state, label_param_arrays(state, indices, -1))
