@@ -9,6 +9,7 @@ import optax
 import pytest
 
 from diamond.compiler.program.build import build_program
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
     Elastic,
     Gossip,
@@ -152,3 +153,22 @@ def test_copies_on_devices_are_equal_bit_for_bit_along_all_other_axes(scheme) ->
         for copies in by_place.values():
             for copy in copies[1:]:
                 np.testing.assert_array_equal(copy, copies[0], str(path))
+
+
+@pytest.mark.fast_cases("server")
+@pytest.mark.parametrize(
+    "inner",
+    [
+        pytest.param(
+            "replicas over chip { centralization = parameter_server }", id="server"
+        ),
+        pytest.param("replicas over chip { }", id="allreduce"),
+        pytest.param("parallelism { zero(stage = 2) over chip }", id="zero"),
+    ],
+)
+def test_a_step_that_a_delayed_mean_overwrites_sends_what_is_planned(inner):
+    scheme, _ = load_text(
+        "train { optimizer = sgd(lr = 0.1); steps = 7 }; mesh { site = 2; chip = 2 }\n"
+        f"replicas over site {{ consistency = local(every = 4, delay = 2) }}\n{inner}"
+    )
+    program_of(scheme).certify()

@@ -129,6 +129,10 @@ def streaming(
             # are not part of the mean, so they are preserved.
             gaps = map_leaves(lambda a, p: a - p, anchor, snapshot)
             return map_leaves(lambda x, gap: x + (1 - merge) * gap, params, gaps)
+        if merge == 0 and delay:
+            # XLA would drop all that only the overwritten parameters need, such as this
+            # step's inner exchanges, and so send less than the plan counts.
+            return map_leaves(lambda x, a: a + 0 * jnp.nan_to_num(x), params, anchor)
         if merge == 0:
             return anchor
         return map_leaves(lambda x, a: merge * x + (1 - merge) * a, params, anchor)
