@@ -314,8 +314,9 @@ def _run_optimizer(
         for bound in parameter_exchanges:
             rule, rule_state = bound.rule, state.rules[bound.rule_key]
             selected, params = bound.get_leaves(gradients), bound.get_leaves(old_leaves)
-            corrected = rule.correct_gradients(selected, params, rule_state)
-            rule_state = rule.on_gradients(selected, params, rule_state)
+            with bound.named_scope(), label("does", "correct_grads"):
+                corrected = rule.correct_gradients(selected, params, rule_state)
+                rule_state = rule.on_gradients(selected, params, rule_state)
             state = state._replace(rules=state.rules | {bound.rule_key: rule_state})
             gradients = model.clear_padding(bound.set_leaves(gradients, corrected))
         gradients = jax.tree.unflatten(treedef, gradients)
@@ -337,8 +338,9 @@ def _run_optimizer(
             leaves = bound.set_leaves(old_leaves, pulled)
 
     for bound in parameter_exchanges:
-        selected = bound.get_leaves(leaves)
-        corrected = bound.rule.correct_params(selected, state.rules[bound.rule_key])
+        selected, rule_state = bound.get_leaves(leaves), state.rules[bound.rule_key]
+        with bound.named_scope(), label("does", "correct_params"):
+            corrected = bound.rule.correct_params(selected, rule_state)
         leaves = bound.set_leaves(leaves, corrected)
     return model.clear_padding(leaves), state._replace(optimizer=opt_state)
 

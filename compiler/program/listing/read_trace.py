@@ -41,7 +41,10 @@ _PRODUCTS = {
     "conv_general_dilated": "conv",
 }
 _LOOKUPS = ("gather", "scatter-add")
-_PHASES = ("optimizer", "view", "contribute", "mean", "apply_mean", "exchange")
+_PHASES = (
+    *("optimizer", "view", "correct_grads", "correct_params"),
+    *("contribute", "mean", "apply_mean", "exchange"),
+)
 # What the collectives of these scopes send, by the end of the scope's name.
 _OPERANDS = {
     "clip": "norms",

@@ -23,6 +23,7 @@ from diamond.compiler.program.listing.nodes import (
     has_collectives,
 )
 from diamond.dsl import vocabulary
+from diamond.dsl.vocabulary.plugins import PluginRule
 from diamond.dsl.vocabulary.registry import term_name
 
 
@@ -32,25 +33,24 @@ def word_round(exchange: Exchange, body: Body) -> Body:
     rule = term_name(agreement.consistency)
     subject = "grads" if exchange.subject == "gradients" else "params"
     value = "update" if Phase("contribute") in body else subject
+    send, receive = name_round_functions(exchange)
     statements = {
         "view": Statement(f"params = {rule}.view(params)", "after a simulated delay"),
-        "contribute": Statement(f"update = {rule}.contribute({subject})"),
-        "apply_mean": Statement(f"{subject} = {rule}.apply_mean({subject}, {value})"),
+        "contribute": Statement(f"update = {send}({subject})"),
+        "apply_mean": Statement(f"{subject} = {receive}({subject}, {value})"),
     }
-    is_plugin = Phase("exchange") in body
-    if is_plugin:
-        value = "message"
+    before: Body = ()
+    after: Body = ()
+    if Phase("exchange") in body:
+        value, function = "message", f"{rule}.exchange"
+        before = (Statement(f"message = {function}({subject})", "until it sends"),)
+        after = (Statement(f"{subject} = {function}(message)", "the rest of it"),)
     sends = [i for i, node in enumerate(body) if _is_part_of_mean(node)]
     worded: list[Node] = []
     for index, node in enumerate(body):
         if sends and index == sends[0]:
-            if is_plugin:
-                worded.append(Statement(f"message = {rule}.send({subject})"))
-            worded += _word_mean(exchange, body[index : sends[-1] + 1], value)
-            if is_plugin:
-                worded.append(
-                    Statement(f"{subject} = {rule}.apply({subject}, message)")
-                )
+            mean = _word_mean(exchange, body[index : sends[-1] + 1], value)
+            worded += (*before, *mean, *after)
         elif sends and sends[0] < index <= sends[-1]:
             continue
         elif isinstance(node, Phase) and node.name in statements:
@@ -58,6 +58,28 @@ def word_round(exchange: Exchange, body: Body) -> Body:
         elif has_collectives((node,)):
             worded.append(node)
     return merge_collectives(worded)
+
+
+def word_corrections(exchange: Exchange, body: Body) -> Body:
+    """Words what a rule does to the gradients or the parameters of every step."""
+    rule = exchange.agreement.consistency
+    name = term_name(rule)
+    if isinstance(rule, vocabulary.Local) and rule.correction is not None:
+        name = term_name(rule.correction)
+    return tuple(
+        Statement(f"{value} = {name}.correct({value})")
+        for value in ("grads", "params")
+        if Phase(f"correct_{value}") in body
+    )
+
+
+def name_round_functions(exchange: Exchange) -> tuple[str, str]:
+    """Returns the names of a rule's functions before and after its mean."""
+    rule = exchange.agreement.consistency
+    name = term_name(rule)
+    if isinstance(rule, PluginRule):
+        return f"{name}.send", f"{name}.receive"
+    return f"{name}.contribute", f"{name}.apply_mean"
 
 
 def _is_part_of_mean(node: Node) -> bool:

@@ -26,8 +26,11 @@ from diamond.compiler.program.listing.nodes import (
     Statement,
     has_collectives,
 )
-from diamond.compiler.program.listing.round_words import word_round
-from diamond.dsl.vocabulary.registry import term_name
+from diamond.compiler.program.listing.round_words import (
+    name_round_functions,
+    word_corrections,
+    word_round,
+)
 
 ReadStep = Callable[[DueExchanges], Body]
 # The nodes of an exchange, by the number of the step's other nodes that precede them.
@@ -61,6 +64,11 @@ def _place_exchange(
     is_described = False
     places = sorted({place for each in by_pattern.values() for place in each})
     for place in places:
+        # Each fragment corrects its own tensors, and the first stands for them all.
+        if exchange.fragment == 0:
+            traced = next(iter(by_pattern.values())).get(place, ())
+            corrections = word_corrections(exchange, traced)
+            yield place, _put_under(_format_span(exchange), corrections)
         bodies = {
             pattern: word_round(exchange, each.get(place, ()))
             for pattern, each in by_pattern.items()
@@ -69,14 +77,17 @@ def _place_exchange(
         if has_collectives(body) and not is_described:
             yield place, (Statement("", _describe(plan, exchange)),)
             is_described = True
-        condition = _format_condition(exchange)
-        yield place, (Conditional(condition, body),) if condition and body else body
+        yield place, _put_under(_format_condition(exchange), body)
     if places and exchange.delay % exchange.every:
         # The step that applies a delayed mean sends nothing, so it needs no trace.
-        rule = term_name(exchange.agreement.consistency)
-        apply = Statement(f"params = {rule}.apply_mean(params, update)")
+        _, receive = name_round_functions(exchange)
+        apply = Statement(f"params = {receive}(params, update)")
         condition = _format_condition(exchange, exchange.delay)
         yield places[-1], (Conditional(condition, (apply,)),)
+
+
+def _put_under(condition: str, body: Body) -> Body:
+    return (Conditional(condition, body),) if condition and body else body
 
 
 def _choose_steps(plan: Plan, exchange: Exchange) -> dict[int, DueExchanges]:
@@ -112,6 +123,15 @@ def _describe(plan: Plan, exchange: Exchange) -> str:
     if exchange is first:
         return describe_agreement(plan, exchange.agreement)
     return f"the same for fragment {exchange.fragment}"
+
+
+def _format_span(exchange: Exchange) -> str:
+    """Returns the condition for the steps of a schedule's phase, or "" for all."""
+    start, stop = exchange.agreement.start, exchange.agreement.stop
+    terms = [f"step >= {start}"] if start else []
+    if stop is not None:
+        terms.append(f"step < {stop}")
+    return " and ".join(terms)
 
 
 def _format_condition(exchange: Exchange, delay: int = 0) -> str:

@@ -195,7 +195,7 @@ def parse_link(text: str) -> Link:
     type=options.LocalPath(dir_okay=False),
     metavar="FILE",
     help="With --steps or --to: also write a row for each evaluation, with the varied "
-    "settings, the costs and all metrics.",
+    "settings, the costs, the training loss and all held-out metrics.",
 )
 @click.option(
     "--steps",

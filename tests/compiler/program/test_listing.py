@@ -24,6 +24,7 @@ from tests.helpers.odd_meshes import choose_tokens, compile_odd, draw_odd
 from tests.helpers.schemes import FEATURES, draw_with, examples_of, task_of, tiny_batch
 
 MLP = "model mlp { width = 16; layers = 1 }; data digits { batch = 120 }\n"
+UPDATE = "params, opt_state = sgd(params, opt_state, grads)"
 SHARDED = """
 model transformer {{ layers = {}; width = 16; heads = 2; context = 8; {} }}
 data text {{ batch = 8 }}
@@ -106,6 +107,42 @@ def test_collectives_that_wait_for_each_other_stay_apart():
         "replicas over host { compression = powersgd(rank = 1, start = 0) }"
     )
     assert sum("psum(codes" in line for line in list_code(listing)) >= 2
+
+
+@pytest.mark.usefixtures("plugins")
+@pytest.mark.fast_cases("plugin")
+@pytest.mark.parametrize(
+    ("rule", "lines"),
+    [
+        pytest.param(
+            "variates",
+            [
+                "grads = variates.correct(grads)",
+                UPDATE,
+                "if step % 2 == 1:",
+                "    params = pmean(params, 'site')",
+                "    params = variates.receive(params, params)",
+            ],
+            id="plugin",
+        ),
+        pytest.param(
+            "local(every = 2, correction = scaffold)",
+            [UPDATE, "params = scaffold.correct(params)", "if step % 2 == 1:"],
+            id="scaffold",
+        ),
+        pytest.param(
+            "synchronous for 4 steps, then local(every = 2, correction = proximal)",
+            ["if step >= 4:", "    grads = proximal.correct(grads)", UPDATE],
+            id="later",
+        ),
+    ],
+)
+def test_a_correction_of_drift_is_listed_at_every_step(rule, lines):
+    listing = list_text(
+        f"{MLP}mesh {{ site = 2 }}; train {{ optimizer = sgd(lr = 0.1); steps = 8 }}\n"
+        f"replicas over site {{ consistency = {rule} }}"
+    )
+    assert list_code(listing)[1 : 1 + len(lines)] == lines
 
 
 def test_names_from_python_stay_text():
