@@ -37,6 +37,7 @@ replicas over chip {{ }}
 """
 SCHEMES = {
     "synchronous": "replicas over host { }",
+    "zero": "parallelism { zero(stage = 3) over host }",
     "local": "replicas over host { consistency = local(every = 5, outer = nesterov)\n"
     "compression = int8(block = 64, feedback = true) }",
 }

@@ -1,11 +1,12 @@
 """Computes the meshes on which a run can continue after losing hosts.
 
 Before an elastic launch, `find_elastic_mesh` validates the scheme (the user's training
-configuration) for each possible host count. The outermost mesh axis, which must hold
-model replicas, shrinks in proportion to the hosts. The devices per host and the global
-batch size stay fixed, so each remaining replica gets a larger shard of the batch.
+configuration) for each possible host count. The outermost mesh axis, which holds
+replicas or shards of the model, shrinks in proportion to the hosts. The devices per
+host and the global batch size stay fixed, so each remaining device gets more work.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from diamond.dsl.legality import iter_findings
@@ -39,13 +40,16 @@ class ElasticMesh:
         return max((n for n in self.axis_sizes if n <= num_hosts), default=None)
 
 
-def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> ElasticMesh:
+def find_elastic_mesh(
+    scheme: Scheme, min_hosts: int, max_hosts: int, reshardable: Collection[str] = ()
+) -> ElasticMesh:
     """Finds the host counts in `[min_hosts, max_hosts]` on which a scheme is valid.
 
     Args:
         scheme: A scheme whose mesh is sized for `max_hosts`.
         min_hosts: Fewest hosts to continue with. Must itself be a valid count.
         max_hosts: Number of hosts when none is lost.
+        reshardable: The axes for whose other sizes a checkpoint can be resharded.
 
     Raises:
         SetupError: If the outermost axis cannot be resized, `max_hosts` does not divide
@@ -59,7 +63,7 @@ def find_elastic_mesh(scheme: Scheme, min_hosts: int, max_hosts: int) -> Elastic
         {1: 1, 2: 2, 4: 4}
     """
     check_process_count(scheme.mesh, max_hosts)
-    axis = _find_elastic_axis(scheme)
+    axis = _find_elastic_axis(scheme, reshardable)
     sizes, problems = {}, {}
     # Include counts below `min_hosts`, so that the error can list every valid choice.
     for num_hosts in range(1, max_hosts + 1):
@@ -101,21 +105,28 @@ def check_partition(scheme: Scheme) -> None:
         )
 
 
-def _find_elastic_axis(scheme: Scheme) -> Axis:
+def _find_elastic_axis(scheme: Scheme, reshardable: Collection[str]) -> Axis:
     """Returns the outermost mesh axis, after checking that it can be resized.
 
     Raises:
-        SetupError: If the axis has no replicas, or losing one would lose its data
-            partition or its parameter-server shard of the optimizer state.
+        SetupError: If the axis neither has replicas nor can be resharded, or losing a
+            replica would lose its data or its part of a server's optimizer state.
     """
     check_partition(scheme)
-    axis = scheme.mesh[0] if scheme.mesh else None
-    replicas = {block.axis: block for block in scheme.replicas}
-    if axis is None or axis.name not in replicas:
-        reason = "there is no mesh" if axis is None else f"`{axis.name}` has none"
+    if not scheme.mesh:
         raise SetupError(
-            "the number of hosts can only change if the outermost axis of the mesh has "
-            f"replicas, but {reason}; use a fixed number of hosts"
+            "the number of hosts cannot change, since the scheme has no mesh; use a "
+            "fixed number of hosts"
+        )
+    axis = scheme.mesh[0]
+    if axis.name in reshardable:
+        return axis
+    replicas = {block.axis: block for block in scheme.replicas}
+    if axis.name not in replicas:
+        raise SetupError(
+            f"the number of hosts cannot change: `{axis.name}`, the outermost axis, "
+            "has no replicas, and another size of it would change what this scheme "
+            "computes; use a fixed number of hosts"
         )
     if optimizes_at_server(replicas[axis.name]):
         raise SetupError(

@@ -106,8 +106,9 @@ def _parse_resources(
     callback=_parse_hosts,
     required=True,
     metavar="N | MIN:MAX",
-    help="Processes to start, each with an equal part of the mesh. MIN:MAX starts MAX, "
-    "continues with fewer if one is lost, and later retries with all.",
+    help="Processes to start, each with an equal part of the mesh. For a scheme, "
+    "MIN:MAX starts MAX, continues with fewer if one is lost, and later retries with "
+    "all.",
 )
 @options.out_anywhere
 @options.data_root
@@ -245,9 +246,12 @@ def _launch_script(args: LaunchOptions) -> None:
     """Supervises one `diamondc script` worker per host."""
     given = [Option.SCRIPT, *options.list_given_options()]
     check_option_support(given, args.engine, SetupError)
-    reason = "is only for schemes: pass it to diamond.run in the script"
     if args.is_elastic:
-        raise SetupError(f"--hosts MIN:MAX {reason}")
+        raise SetupError(
+            "--hosts MIN:MAX is only for schemes, whose mesh it can resize: after a "
+            "loss, launch the script again with fewer --hosts"
+        )
+    reason = "is only for schemes: pass it to diamond.run in the script"
     if args.output_format != "text":
         args.reject("--format", reason=reason)
     flags = ("--set", "--policy", "--data-root", *TRAINING_FLAGS, "--fresh", "--print")
@@ -275,7 +279,11 @@ def _launch_mesh(
         args.reject("--print", "--devices", reason=reason)
         if args.overlap:  # `--no-overlap` works with any number of hosts.
             args.reject("--overlap", reason=reason)
-        elastic_mesh = find_elastic_mesh(scheme, min_hosts, max_hosts)
+        # This imports JAX, which `--help` does without.
+        from diamond.runtime.core.checkpoints.compatibility import list_reshardable_axes
+
+        reshardable = list_reshardable_axes(scheme)
+        elastic_mesh = find_elastic_mesh(scheme, min_hosts, max_hosts, reshardable)
     elif args.num_devices:
         check_options(scheme, None, args.num_devices, max_hosts)
         devices_per_host = args.num_devices // max_hosts

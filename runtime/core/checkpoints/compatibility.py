@@ -25,11 +25,13 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.emit import parse_term
 from diamond.dsl.syntax.printer import build_settings, format_node, format_term
+from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.core.checkpoints.identity import (
     CHECKSUMS,
     OPTIMIZER_FIELD,
     PACKINGS,
     Meta,
+    describe_run,
     read_strings,
 )
 from diamond.runtime.core.checkpoints.layout import (
@@ -106,6 +108,23 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
         return None
     has_replicas = f"replicas over {name}: consistency" in after
     return name if has_replicas and old_axis != new_axis else None
+
+
+def list_reshardable_axes(scheme: Scheme) -> list[str]:
+    """Returns the axes whose sizes may change when the mesh engine resumes a run.
+
+    Example:
+        >>> from diamond.dsl.load import load_text
+        >>> scheme, _ = load_text('''
+        ...     mesh { site = 2; gpu = 3 }; parallelism { zero over gpu }
+        ...     replicas over site { consistency = local(every = 5) }
+        ... ''')
+        >>> list_reshardable_axes(scheme)
+        ['gpu']
+    """
+    fields = drop_layout(describe_run(scheme, "mesh", {})["fields"])
+    fixed = fields.get(MESH_FIELD, "").split(", ")
+    return [x.name for x in scheme.mesh if f"{x.name} = {x.size}" not in fixed]
 
 
 def is_resharded(saved: Meta, current: Meta) -> bool:

@@ -1,17 +1,17 @@
 import pytest
 
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
     Axis,
     Digits,
     Gossip,
     Mlp,
-    Parallel,
     ParameterServer,
     Replicas,
     Scheme,
-    Zero,
 )
 from diamond.runtime.base.processes.elastic import find_elastic_mesh
+from diamond.runtime.core.checkpoints.compatibility import list_reshardable_axes
 from diamond.runtime.failures import SetupError
 
 
@@ -70,7 +70,12 @@ def test_copies_that_keep_what_no_other_has_must_stay():
         find_elastic_mesh(scheme(centralization=ParameterServer()), 2, 4)
 
 
-def test_only_replicas_come_and_go():
-    cut = Scheme("a", mesh=(Axis("host", 4),), parallelism=(Parallel(Zero(), "host"),))
-    with pytest.raises(SetupError, match="`host` has none"):
-        find_elastic_mesh(cut, 2, 4)
+def find_sizes(text):
+    written = load_text(f"mesh {{ host = 3; chip = 2 }}; {text}")[0]
+    return find_elastic_mesh(written, 2, 3, list_reshardable_axes(written)).axis_sizes
+
+
+def test_shards_come_and_go_unless_they_decide_the_result():
+    assert find_sizes("parallelism { zero over host, chip }") == {2: 2, 3: 3}
+    with pytest.raises(SetupError, match="`host`, the outermost axis, has no replicas"):
+        find_sizes("parallelism { ensemble over host; zero over chip }")
