@@ -10,11 +10,12 @@ import numpy as np
 import pytest
 from flax import serialization
 
+import diamond
 from tests.helpers.launching import environment
 
 PAGE = Path("docs/guides/python.md").read_text(encoding="utf-8")
 CODE = re.findall(r"^```python\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)
-CONVERT, TRAIN = re.findall(r"^```py\n(.*?)^```$", PAGE, flags=re.MULTILINE | re.DOTALL)
+CONVERT, TRAIN, CONVERT_BACK = re.findall(r"(?ms)^```py\n(.*?)^```$", PAGE)
 PUBLISHED = """
 from flax import linen
 
@@ -58,7 +59,7 @@ def test_a_published_model_resumes_in_fewer_processes(tmp_path, monkeypatch) -> 
     # Only these weights know the class from the first step on.
     variables["params"]["Dense_0"]["bias"] = 20 * jax.nn.one_hot(3, 10)
     Path("resnet.msgpack").write_bytes(serialization.to_bytes(variables))
-    exec(CONVERT, {})
+    exec(CONVERT, converted := {})
 
     def launch(script: str, hosts: int, steps: int) -> str:
         Path("train.py").write_text(script.replace("steps = 1000", f"steps = {steps}"))
@@ -71,6 +72,12 @@ def test_a_published_model_resumes_in_fewer_processes(tmp_path, monkeypatch) -> 
 
     [first_loss] = re.findall(r"step 1: loss (\S+)", launch(TRAIN, hosts=3, steps=4))
     assert float(first_loss) < 0.01
-    printed = launch(TRAIN.replace("model=model", "change=True, model=model"), 2, 8)
+    printed = launch(TRAIN, hosts=2, steps=8)
     assert "step 5: " in printed and "step 1: " not in printed
     assert "beginning" not in printed
+
+    diamond.export("runs/resnet", "tuned.safetensors")
+    exec(CONVERT_BACK, converted)
+    tuned = converted["variables"]
+    assert jax.tree.structure(tuned) == jax.tree.structure(variables)
+    assert tuned["batch_stats"]["BatchNorm_0"]["mean"].any()

@@ -336,11 +336,7 @@ def _open_loader(
             return _check_batch(lambda: part, shapes, step, len(range(size)[rows]))
 
         # The first batch cannot identify a loader, whose seed may be in its state.
-        settings = {
-            "data.batch": size,
-            "processes with a loader": len(digests),
-            "different loaders": share.total,
-        }
+        settings = {"data.batch": size, "different loaders": share.total}
         forms = complete_forms(items.forms, first)
         fingerprint = replace(
             _make_fingerprint(select_rows(narrowed, slice(0)), settings, forms),

@@ -445,17 +445,15 @@ def test_a_run_saves_when_its_loader_fails_and_goes_on_once_it_is_mended(tmp_pat
     assert mended == train(tmp_path / "whole", 8, as_function(STREAMED))
 
 
-def test_another_number_of_processes_needs_change(tmp_path):
+def test_only_another_number_of_different_loaders_needs_change(tmp_path):
     out = tmp_path / "run"
     train(out, 3, diamond.dataset(Stream(), batch=4))
     data = diamond.dataset(Stream(), batch=4)
-    as_one_of_two = data.for_process(0, lambda digest: [digest, digest])
-    with pytest.raises(
-        SetupError, match=r"with a loader: saved 1, now 2(?s:.*)--change"
-    ):
-        train(out, 6, as_one_of_two)
-    changed = train(out, 6, as_one_of_two, change=True)
-    assert changed == train(tmp_path / "whole", 6, as_function(STREAMED))
+    beside_another = data.for_process(0, lambda digest: [digest, "another"])
+    with pytest.raises(SetupError, match=r"loaders: saved 1, now 2(?s:.*)--change"):
+        train(out, 6, beside_another)
+    resumed = train(out, 6, data.for_process(0, lambda digest: [digest, digest]))
+    assert resumed == train(tmp_path / "whole", 6, as_function(STREAMED))
 
 
 def test_a_plugin_may_return_a_loader_which_actors_and_sites_refuse(tmp_path):
