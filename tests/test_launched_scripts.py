@@ -3,9 +3,12 @@
 import json
 import subprocess
 import sys
+import types
 
 import pytest
 
+from diamond.runtime.cli.commands.script import explain_failure
+from diamond.runtime.failures import PeerLostError, RunError
 from tests.helpers.launching import environment, launch
 
 SCRIPT = """\
@@ -72,6 +75,22 @@ def test_a_script_that_fails_is_not_started_again(script, tmp_path):
     assert "IndexError: list index out of range" in errors
     assert f"{script} failed: IndexError" in errors
     assert "restarting" not in errors
+
+
+def test_only_an_error_from_the_collectives_is_taken_for_a_lost_process(capsys):
+    import diamond.runtime.base.processes.join  # noqa: F401
+
+    def fail():
+        raise RuntimeError("Gloo all-reduce failed: Connection reset by peer")
+
+    def explain(module):
+        with pytest.raises(RuntimeError) as caught:
+            types.FunctionType(fail.__code__, {"__name__": module})()
+        return type(explain_failure("train.py", caught.value)), capsys.readouterr().err
+
+    assert explain("jax._src.array") == (PeerLostError, "")
+    kind, printed = explain("__main__")
+    assert kind is RunError and "Traceback" in printed
 
 
 RANKS = """\

@@ -108,7 +108,7 @@ def report_reason(report: Callable[[str], None]) -> Iterator[None]:
     except Exception as error:
         failure = _as_failure(error) or as_version_failure(error)
         bug = f"a bug: {_summarize_error(error)}"
-        report(str(failure).splitlines()[0] if failure else bug)
+        report(str(failure).splitlines()[0].removesuffix(":") if failure else bug)
         raise
 
 

@@ -16,6 +16,7 @@ from typing import Any
 import click
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
+from diamond.runtime.base.processes.peer_failure import as_peer_failure
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.failures import Failure, RunError
 
@@ -50,6 +51,18 @@ def script(file: str, arguments: str, **process_values: Any) -> None:
             if error.code not in (None, 0):
                 raise RunError(f"{file} exited with {error.code}") from error
         except Exception as error:
-            # Wrap the script's error so that it is not reported as a bug in Diamond.
-            traceback.print_exception(error)
-            raise RunError(f"{file} failed: {type(error).__name__}") from error
+            raise explain_failure(file, error) from error
+
+
+def explain_failure(file: str, error: Exception) -> Failure:
+    """Wraps a script's error, so that it is not reported as a bug in Diamond.
+
+    The traceback is printed, unless the error only says that another process was lost.
+    """
+    *_, (frame, _) = traceback.walk_tb(error.__traceback__)
+    package = frame.f_globals.get("__name__", "").partition(".")[0]
+    # The script's own connections can break with the same words as those of Gloo.
+    if package in ("diamond", "jax", "orbax") and (lost := as_peer_failure(error)):
+        return lost
+    traceback.print_exception(error)
+    return RunError(f"{file} failed: {type(error).__name__}")
