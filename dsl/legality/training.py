@@ -197,12 +197,14 @@ def check_unreached_intervals(scheme: Scheme) -> Iterator[Finding]:
     for name in ("evaluate", "checkpoint", "archive"):
         every = getattr(train, name)
         effect = "" if name == "archive" else f" to {name} only at the end"
+        # Hosted stages evaluate a pretrained model before step 1 only with `evaluate`.
+        is_removable = name != "evaluate" or train.pretrained is None
         if every is not None and every > train.steps:
             yield warn_no_effect(
                 f"`{name} = {every}` of `train` has no effect: the run only has "
                 f"{train.steps} steps",
                 ("train", name),
-                f"at most {train.steps}, or no `{name}`{effect}",
+                f"at most {train.steps}" + f", or no `{name}`{effect}" * is_removable,
                 (RUN_LENGTH_LABEL,),
             )
 

@@ -237,7 +237,7 @@ def _open_model(
         offer = served.read_offer(run_dir)
     except served.UnavailableError as unavailable:
         # This comes first, since loading may begin with a download of the base.
-        note(f"{unavailable}; trying this machine alone")
+        note(f"loading the model on this machine alone, since {unavailable}")
         try:
             return _load_model(
                 run_dir, uses_adapters, note, max_download=MAX_UNASKED_BYTES

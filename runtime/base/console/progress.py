@@ -151,7 +151,7 @@ class Display(Progress):
 
     def report_loss(self, step: int, loss: float, *, is_local: bool = False) -> None:
         """Shows the loss of one step."""
-        self._status.set_step_loss(loss, is_local=is_local)
+        self._status.set_step_loss(step, loss, is_local=is_local)
         # The last line is left to `report_metrics`, which has the throughput.
         if step < self._status.num_steps:
             self._leave_line_if_due(step)
@@ -209,7 +209,9 @@ class ProgressLines(Display):
         self._status.advance(step)
         # The last line is left to `report_metrics`, which has the final loss.
         if time.monotonic() >= self._next_line_time and step < self._status.num_steps:
-            self._write_line(step)
+            # A stage learns of a step's loss only after it has reported that step.
+            loss_step = self._status.loss_step if self._status.metrics else None
+            self._write_line(loss_step or step)
 
     def _write_line(self, step: int) -> None:
         super()._write_line(step)
@@ -275,6 +277,7 @@ class StatusLine:
         num_steps: Number of steps in the full run.
         step: Number of completed steps.
         metrics: The loss and the throughput, as they are shown.
+        loss_step: The step whose loss is shown, or None for a mean.
         held_out: The latest held-out loss, which a terminal shows below.
         detail: What the present step is busy with, which a terminal shows below.
     """
@@ -283,10 +286,10 @@ class StatusLine:
         self.num_steps = num_steps
         self.step = step
         self.metrics: list[str] = []
+        self.loss_step: int | None = None
         self.held_out = ""
         self.detail = ""
         self._last_report_time: float | None = None
-        self._shows_one_step = False
         self._num_timed_steps = 0
         self._timed_seconds = self._max_step_seconds = 0.0
 
@@ -306,11 +309,11 @@ class StatusLine:
         self.step, self.detail = step, ""
         self._last_report_time = now
 
-    def set_step_loss(self, loss: float, *, is_local: bool = False) -> None:
+    def set_step_loss(self, step: int, loss: float, *, is_local: bool = False) -> None:
         """Shows the loss of one step in place of a mean."""
         # Without the remark, the loss would seem to differ from a single process's.
         remark = " in this process" * is_local
-        self.metrics[:1], self._shows_one_step = [f"loss {loss:.4g}{remark}"], True
+        self.metrics[:1], self.loss_step = [f"loss {loss:.4g}{remark}"], step
 
     def set_metrics(
         self, loss: float | None, examples_per_second: float, work: ExampleWork
@@ -320,9 +323,9 @@ class StatusLine:
         if work.num_tokens is not None:
             rate = f"{format_rate(examples_per_second * work.num_tokens)} tokens/s"
         # After the falling losses of single steps, their mean would look like a rise.
-        name = "mean loss" if self._shows_one_step else "loss"
+        name = "loss" if self.loss_step is None else "mean loss"
         self.metrics = [rate] if loss is None else [f"{name} {loss:.4g}", rate]
-        self._shows_one_step = False
+        self.loss_step = None
         if work.peak_seconds is not None:
             share = examples_per_second * work.peak_seconds
             self.metrics.append(f"{share:.1%} of peak")

@@ -100,7 +100,7 @@ def fit_job(job: Job, note: NoteFn) -> Fit:
         return Fit(job, usable, estimate=None, order=order)
     while True:
         weights = " and weights in four bits" if job.quantizes else ""
-        note(f"trying rows of {job.length.context:,} tokens{weights}")
+        note(f"trying sequences of {job.length.context:,} tokens{weights}")
         search, best = _plan(job, machine)
         if search.fits(best):
             job = _adopt_pipeline(job, best)
@@ -183,9 +183,10 @@ def _shrink(job: Job, closest: Candidate, pricer: Pricer) -> Job:
             return replace(job, length=length)
         ways = f"import it with `--length {context}`, {ways}"
     raise InvalidSchemeError(
-        f"the model does not fit: even in four bits, the fullest site needs "
-        f"{format_bytes(closest.memory)} for rows of {job.length.context:,} tokens, "
-        f"and can safely use {format_bytes(pricer.count_usable_bytes(closest))} of its "
+        "the model does not fit: even in four bits, the fullest site needs "
+        f"{format_bytes(closest.memory)} for sequences of {job.length.context:,} "
+        "tokens, and can safely use "
+        f"{format_bytes(pricer.count_usable_bytes(closest))} of its "
         f"{format_bytes(pricer.count_device_bytes(closest))}: {ways}"
     )
 

@@ -72,8 +72,8 @@ def _iter_changes(job: Job, wanted_context: int) -> Iterator[str]:
     if job.length.context < wanted_context:
         num_cut = int((job.chats.lengths > job.length.context).sum())
         yield (
-            f"to fit, the rows were shortened from {wanted_context:,} tokens, and are "
-            f"too short for {format_count(num_cut, 'conversation')}"
+            f"to fit, the sequences were shortened from {wanted_context:,} tokens, and "
+            f"are too short for {format_count(num_cut, 'conversation')}"
         )
     if fields := job.chats.fields:
         yield f"the conversations are read from the fields {list(fields)!r}"

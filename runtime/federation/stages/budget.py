@@ -96,7 +96,7 @@ class EvaluationBudget:
         if count < total:
             yield (
                 f"to save traffic, this run evaluates {count:,} of {total:,} held-out "
-                "examples; a new run evaluates all if `held_out` is not the default"
+                "examples; to evaluate all, start a new run with another `held_out`"
             )
         sent = self.count_uploads()
         steps = range(1, self.job.session.scheme.train.steps)

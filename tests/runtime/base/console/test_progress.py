@@ -125,6 +125,16 @@ def test_the_first_mean_is_told_from_the_losses_before_it(hands):
     ]
 
 
+def test_a_loss_that_arrives_after_its_step_keeps_that_step(hands):
+    lines = ProgressLines(stream := io.StringIO())
+    lines.start(0, 90)
+    lines.advance(7)
+    lines.report_loss(7, 0.5)
+    hands.now += 6
+    lines.advance(8)
+    assert stream.getvalue() == "step 7: loss 0.5  7% done\n"
+
+
 def test_a_slow_step_does_not_repeat_the_figures_of_an_earlier_one(hands):
     stream = io.StringIO()
     lines = ProgressLines(stream)
