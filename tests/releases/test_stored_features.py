@@ -20,8 +20,8 @@ from tests.helpers.studies import Consortium
 from tests.releases.expected import assert_has, mark_current_slow, read_lines
 
 RELEASE = "b95044f4"
-# Their journals have the formats 1, 2 and 3.
-JOURNAL_RELEASES = mark_current_slow([RELEASE, "9ec9e385", "0.6.0"])
+# Their journals have the formats 1 to 4.
+JOURNAL_RELEASES = mark_current_slow([RELEASE, "9ec9e385", "0.6.0", "0.7.0"])
 
 
 @pytest.fixture
@@ -136,7 +136,7 @@ def test_a_comparison_trains_only_the_seeds_that_its_journal_lacks(
     assert_has(lines, stored[: 1 + seeds])
 
 
-@pytest.mark.parametrize("release", mark_current_slow(["9ec9e385", "0.6.0"]))
+@pytest.mark.parametrize("release", JOURNAL_RELEASES[1:])
 @pytest.mark.parametrize(
     ("feature", "path"), [("compare", "journal.jsonl"), ("sweep", "sweeps/*")]
 )

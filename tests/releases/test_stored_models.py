@@ -3,7 +3,9 @@
 `record_features.py` wrote the folders, and stopped each run at its first checkpoint.
 The run of `queued` then had two rounds in flight. That of `launched` had finished. That
 of `token_store` went on with a doubled batch, and was stopped once more. That of
-`plugins` has a rule's state and its mean in flight, and a schedule-free optimizer.
+`plugins` has a rule's state and its mean in flight, and a schedule-free optimizer. That
+of `clients` was amid a round. That of `own_code` has a loader's state, and a pipeline
+over blocks that are no list. The two `odd` ones have padded shards.
 """
 
 import re
@@ -37,6 +39,12 @@ FEATURES = [
     "0.5.0/token_store",
     "0.6.0/plugins",
     "0.6.0/imported_language",
+    "0.7.0/clients",
+    "0.7.0/gossip",
+    "0.7.0/choco",
+    "0.7.0/own_code",
+    "0.7.0/odd_zero",
+    "0.7.0/odd_vocabulary",
 ]
 COMMAND = ("run", "tiny.diamond", "--format=json")
 

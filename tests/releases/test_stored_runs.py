@@ -52,7 +52,7 @@ def restore_params():
 
 
 def test_no_release_is_missing():
-    versions = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"}
+    versions = {"0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"}
     assert set(RELEASES) >= {"322861fb", "bfcea373", *versions}
 
 

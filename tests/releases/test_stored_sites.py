@@ -4,8 +4,8 @@
 and private runs had finished. Their sites have names, so their invitations are of
 format 2. The other runs were stopped midway, so only their sites have checkpoints,
 unless they are `COPIED`. The run of `stages_gated` had also doubled its batch.
-`SECOND_ROUND` had finished twice, on other data the second time. Its model came from
-the Hub, and its gradients have bits by token.
+The `SECOND_ROUNDS` had finished twice, on other data the second time. Their model came
+from the Hub, and their gradients have bits by token.
 """
 
 import dataclasses
@@ -59,7 +59,7 @@ PIPELINES = ["0.5.0/stages_nf4", "0.5.0/stages_gated"]
 QUORUM = "9ec9e385/stages_quorum"
 COPIED = [*PIPELINES, QUORUM]
 PLUGINS = "0.6.0/replicas_plugins"
-SECOND_ROUND = "0.6.0/second_round"
+SECOND_ROUNDS = mark_current_slow(["0.6.0/second_round", "0.7.0/second_round"])
 CENTURY_SECONDS = 100 * 365 * 24 * 3600
 
 
@@ -216,8 +216,11 @@ def test_sites_go_on_with_the_state_of_their_plugins(reopen):
     assert_weights(study.run_dir, expected["resumed"]["weights"], atol=1e-5)
 
 
-def test_the_backups_of_the_record_are_read_and_their_signature_holds(copy_release):
-    copy_release(SECOND_ROUND)
+@pytest.mark.parametrize("feature", SECOND_ROUNDS)
+def test_the_backups_of_the_record_are_read_and_their_signature_holds(
+    feature, copy_release
+):
+    copy_release(feature)
     run = Path("run")
     at_site = read_backup(Path("site1"))
     signature = authority.Authority.open(run).sign_backup(encode_for_signature(at_site))
@@ -234,8 +237,11 @@ def empty_hub(monkeypatch, tmp_path):
         yield hub
 
 
-def test_every_stage_has_the_final_adapters(copy_release, call_json, empty_hub):
-    stored = copy_release(SECOND_ROUND)["stored"]
+@pytest.mark.parametrize("feature", SECOND_ROUNDS)
+def test_every_stage_has_the_final_adapters(
+    feature, copy_release, call_json, empty_hub
+):
+    stored = copy_release(feature)["stored"]
     assert_status("run", stored["status"], call_json)
     assert_status("site0", stored["site status"], call_json)
     assert_has(call_json("audit", "site0", "--format=json"), stored["audit"])
@@ -245,8 +251,11 @@ def test_every_stage_has_the_final_adapters(copy_release, call_json, empty_hub):
 
 
 @pytest.mark.slow
-def test_a_second_round_counts_its_epochs_from_its_first_step(reopen, empty_hub):
-    expected, study = reopen(SECOND_ROUND)
+@pytest.mark.parametrize("feature", SECOND_ROUNDS)
+def test_a_second_round_counts_its_epochs_from_its_first_step(
+    feature, reopen, empty_hub
+):
+    expected, study = reopen(feature)
     study.text = study.text.replace("1 epoch", "2 epochs")
     assert_has(dataclasses.asdict(study.train()), expected["resumed"]["result"])
     note = f"resuming from step {expected['stored']['status']['step']}"
