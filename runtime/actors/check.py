@@ -65,7 +65,7 @@ def check_scheme(scheme: Scheme, min_members: int) -> None:
     if invalid := find_invalid_size(scheme, make_round_config(scheme, min_members)):
         size, problem = invalid
         raise SetupError(
-            f"{size} of {axis.size} members cannot exchange: {problem}; change the "
+            f"{size} of {axis.size} workers cannot exchange: {problem}; change the "
             f"scheme, or pass --hosts {size + 1}:{axis.size} and raise any "
             f"`quorum` to {size + 1}"
         )

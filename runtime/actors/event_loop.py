@@ -165,6 +165,6 @@ class _MemberPool:
                 self._num_failures += 1
         if self._num_failures > self._max_failures:
             raise RunError(
-                f"member {member} {reason}; giving up after {self._num_failures} "
-                "members were lost without progress (see --restarts)"
+                f"worker {member} {reason}; giving up after {self._num_failures} "
+                "workers were lost without progress (see --restarts)"
             )

@@ -195,14 +195,14 @@ class Journal(contextlib.ExitStack):
             case "begun":
                 self._begin(step, fields)
             case "running":
-                note("member {member} started on {host} (pid {pid})".format(**fields))
+                note("worker {member} started on {host} (pid {pid})".format(**fields))
             case "assigned" if self._hosted:
                 place = self._hosted.label(fields["place"])
-                note(f"member {fields['member']} compiles {place}")
+                note(f"worker {fields['member']} compiles {place}")
             case "gone" if "site" in fields:
                 note(f"site {label(fields['site'])} {fields['reason']}")
             case "gone":
-                note("member {member} {reason}; restarting".format(**fields))
+                note("worker {member} {reason}; restarting".format(**fields))
             case "lost":
                 note(f"{name(fields['place'])} was lost")
             case "joined":
@@ -243,7 +243,7 @@ class Journal(contextlib.ExitStack):
             cause = (
                 "all stages are there again"
                 if self._hosted
-                else "too few members remain"
+                else "too few workers remain"
             )
             note(f"{cause}; rolling back to step {step:,}")
         self._step = step

@@ -156,7 +156,7 @@ def launch_islands(
         )
         transport = stack.enter_context(unopened_transport)
         signals = stack.enter_context(record_stop_signals())
-        journal.show_until_begun(f"starting and compiling {num_members} members")
+        journal.show_until_begun(f"starting and compiling {num_members} workers")
         run_event_loop(
             coordinator,
             transport,

@@ -80,7 +80,7 @@ def select_last_launch(events: Events) -> Events:
     latest = trained_launches[-1]
     if "stages" in latest[0]:
         raise SetupError(
-            "what stages compute does not depend on late or lost members, so there is "
+            "what stages compute does not depend on late or lost workers, so there is "
             "nothing to replay: repeat the run, or compare it with `diamondc run`"
         )
     starts = _filter_events(latest, "begun")
@@ -165,7 +165,7 @@ def _feed_inputs(
                 threads[member].disconnect()
             elif member != NO_MEMBER:
                 if not buffered[member, event.kind]:
-                    raise RunError(f"member {member} has not sent `{event.kind}`")
+                    raise RunError(f"worker {member} has not sent `{event.kind}`")
                 message = buffered[member, event.kind].popleft()
             deliver_input(coordinator, send, event, message)
 

@@ -249,7 +249,7 @@ def test_status_tells_who_is_missing(tmp_path, monkeypatch, call):
         study.coordinator.wait_for("waiting for site 1")
         study.invitations[1] = Authority.open(study.run_dir).invite(1, name="Oslo")
         look()
-        line = "1 of 2 members are present; 1 (Oslo) is awaited"
+        line = "1 of 2 workers are present; 1 (Oslo) is awaited"
         assert line in call("status", study.run_dir)[1]
         study.join(1)
 
@@ -262,7 +262,7 @@ def test_status_tells_who_is_missing(tmp_path, monkeypatch, call):
     assert states == [[state] * 2 for state in ("waiting", "training", "finished")]
     with open_run(study.run_dir, "study"):  # as when it is served again
         write_presence(study.run_dir, has_agreed={}, least=2)
-        assert "0 of 2 members are present" in call("status", study.run_dir)[1]
+        assert "0 of 2 workers are present" in call("status", study.run_dir)[1]
 
 
 @pytest.mark.parametrize("is_pipeline", [False, True])

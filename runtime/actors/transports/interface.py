@@ -17,7 +17,7 @@ from typing import Protocol, Self
 
 from diamond.runtime.actors.messages import Message
 
-LossReason = str  # a phrase to follow "member N", such as "was killed by SIGKILL"
+LossReason = str  # a phrase to follow "worker N", such as "was killed by SIGKILL"
 # Messages and losses take the same path, so that a loss cannot overtake the member's
 # last messages. Each comes with the member's id.
 Delivery = tuple[int, Message | LossReason]

@@ -169,7 +169,7 @@ class _ProcessListener(threading.Thread):
                 return
             if has_exited:
                 raise ConnectionError(
-                    "member exited, but a child still holds its socket"
+                    "worker exited, but a child still holds its socket"
                 )
         raise TimeoutError
 

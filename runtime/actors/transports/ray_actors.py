@@ -115,7 +115,7 @@ class _ActorListener(threading.Thread):
                 f"failed to start on {node}: {problem}; all nodes must share the "
                 "working directory, the scheme and the run directory"
             )
-        self._note(f"member {self._member} is starting on {node}")
+        self._note(f"worker {self._member} is starting on {node}")
         while True:
             match self._fetch_result(self._actor.receive.remote(), self._timeout):
                 case _, str(loss_reason):
@@ -133,7 +133,7 @@ class _ActorListener(threading.Thread):
                 return self._wait_for_node()
             except ray.exceptions.ActorDiedError as error:
                 reason = _describe_error(error)
-                self._note(f"rescheduling member {self._member} ({reason})")
+                self._note(f"rescheduling worker {self._member} ({reason})")
                 self._actor = self._make_actor()
         return self._wait_for_node()
 
@@ -144,7 +144,7 @@ class _ActorListener(threading.Thread):
         while not self._wait_for_call(call, seconds) and not self._is_terminated:
             nodes = [node["Resources"] for node in ray.nodes() if node["Alive"]]
             shortage = _describe_shortage(self._resources, nodes)
-            self._note(f"member {self._member} is waiting for a node: {shortage}")
+            self._note(f"worker {self._member} is waiting for a node: {shortage}")
             seconds = NOTE_INTERVAL_SECONDS
         return str(self._fetch_result(call, self._timeout))
 
@@ -184,7 +184,7 @@ class _ActorListener(threading.Thread):
             pass  # `run` reports the loss
         except ray.exceptions.RayError as error:
             reason = _describe_error(error)
-            self._note(f"failed to send a message to member {self._member}: {reason}")
+            self._note(f"failed to send a message to worker {self._member}: {reason}")
             ray.kill(self._actor)  # the member would otherwise wait forever
 
 

@@ -72,7 +72,7 @@ def connect_to_ray(address: str, note: Callable[[str], None]) -> Iterator[None]:
         note(
             f"connected to Ray at {context.address_info['gcs_address']} with token "
             "authentication. Diamond opens no ports. Ray opens several per node, one "
-            "per member and one in this process, possibly on all interfaces. Traffic "
+            "per worker and one in this process, possibly on all interfaces. Traffic "
             "is unencrypted unless RAY_USE_TLS=1"
         )
         yield

@@ -141,7 +141,7 @@ class MemberActor:
         except (KeyError, ray.exceptions.ActorDiedError):
             return False  # The member is lost, which the launcher reports.
         except ray.exceptions.RayError:
-            problem = f"member {self._member} cannot reach member {member}"
+            problem = f"worker {self._member} cannot reach worker {member}"
             print(f"{problem}, and sends through the launcher", file=sys.stderr)
             return False
         return True

@@ -90,7 +90,7 @@ def member(
                 # printed first, since the coordinator answers by ending this process.
                 print_error(reason)
                 subject = "run a plugin" if is_plugin else "read its data"
-                reason = f"a member could not {subject}; {SEE_ITS_OUTPUT}"
+                reason = f"a worker could not {subject}; {SEE_ITS_OUTPUT}"
             link.send(Failed(reason, code))
             if is_private:
                 return code

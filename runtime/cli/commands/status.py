@@ -149,7 +149,7 @@ def _describe_members(run_status: "RunStatus") -> str:
         elif member.state == "awaited":
             absent.append(f"{subject} is awaited")
     verb = "are" if run_status.process else "were last"
-    count = f"{len(members) - len(absent)} of {len(members)} members {verb} present"
+    count = f"{len(members) - len(absent)} of {len(members)} workers {verb} present"
     return f"{run_status.run}: " + "; ".join([count, *absent])
 
 

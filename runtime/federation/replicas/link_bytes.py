@@ -122,8 +122,8 @@ def describe_link(scheme: Scheme, plan: Plan) -> str:
     figures = {f"each {name}": x for name, x in estimate.exchanges.items()}
     for name, figure in (figures | {"per step, on average": estimate.step}).items():
         rows.append([name, *map(format_bytes, figure)])
-    title = f"with `serve`, bytes on the link of each member of `{plan.axes[0].name}`"
-    note = "with headers; without heartbeats, evaluations and states for new members"
+    title = f"with `serve`, bytes on the link of each site of `{plan.axes[0].name}`"
+    note = "with headers; without heartbeats, evaluations and states for new sites"
     return "\n  ".join([title, *format_table(rows), note])
 
 

@@ -46,6 +46,6 @@ def test_backoff_doubles_up_to_a_minute_and_resets_after_a_successful_start():
 
 def test_a_run_in_which_no_member_starts_fails_quickly():
     start_times = []
-    with pytest.raises(RunError, match="7 members were lost without progress"):
+    with pytest.raises(RunError, match="7 workers were lost without progress"):
         run_members(["cannot start"] * 9, start_times)
     assert max(start_times) < 5

@@ -106,7 +106,7 @@ def test_status_shows_members_and_what_they_have_saved(scheme, tmp_path):
         journal.log_event("saved", step=4)
         journal.log_event("lost", step=6, place=1)
         assert show().endswith(
-            "2 of 4 members are present; 1 was lost at step 6; 3 is awaited\n"
+            "2 of 4 workers are present; 1 was lost at step 6; 3 is awaited\n"
         )
         [shown] = json.loads(show("--format", "json"))
     assert shown["checkpoint"] == 4

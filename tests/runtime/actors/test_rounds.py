@@ -148,7 +148,7 @@ def test_members_that_always_die_at_the_end_use_up_their_restarts(
         raise ConnectionError
 
     monkeypatch.setattr(Job, "save", die)
-    with pytest.raises(RunError, match="13 members were lost without progress"):
+    with pytest.raises(RunError, match="13 workers were lost without progress"):
         simulate(DILOCO, tmp_path)
 
 

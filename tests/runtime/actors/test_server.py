@@ -180,7 +180,7 @@ def test_fresh_pushes_under_sgd_are_a_synchronous_step(tmp_path) -> None:
         ),
         (
             "centralization = allreduce(reduce = adasum)",
-            "3 of 4 members cannot exchange",
+            "3 of 4 workers cannot exchange",
         ),
     ],
 )

@@ -119,4 +119,4 @@ def test_a_route_to_a_silent_actor_is_given_up_aloud(cluster, capsys):
         is_delivered = sender._deliver(0, RawMessage({"kind": "echo"}))
         os.kill(member["parent"], signal.SIGCONT)
     assert not is_delivered
-    assert "member 1 cannot reach member 0" in capsys.readouterr().err
+    assert "worker 1 cannot reach worker 0" in capsys.readouterr().err

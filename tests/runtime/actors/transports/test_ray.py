@@ -54,7 +54,7 @@ def test_the_successor_of_a_lost_node_waits_aloud_for_another(cluster, number):
         assert signal_node(node, number)
         assert "its Ray actor" in wait_for_loss(transport)[0][0]
         transport.start(1)
-        told = f"member 1 is waiting for a node: it needs CPU=1,{number.name}=1"
+        told = f"worker 1 is waiting for a node: it needs CPU=1,{number.name}=1"
         wait_until(lambda: told in notes[-1])
         other = cluster.add_node("--num-cpus=1", **resources)
         assert os.getsid(hear(transport)[1].header["pid"]) == other
