@@ -33,12 +33,13 @@ train {{
   checkpoint = {CHECKPOINT}
 }}
 mesh {{ host = 2; chip = 2 }}
-replicas over chip {{ }}
 """
+CHIPS = "replicas over chip { }\n"
 SCHEMES = {
-    "synchronous": "replicas over host { }",
-    "zero": "parallelism { zero(stage = 3) over host }",
-    "local": "replicas over host { consistency = local(every = 5, outer = nesterov)\n"
+    "synchronous": CHIPS + "replicas over host { }",
+    "zero": "parallelism { zero(stage = 3) over host, chip }",
+    "local": CHIPS
+    + "replicas over host { consistency = local(every = 5, outer = nesterov)\n"
     "compression = int8(block = 64, feedback = true) }",
 }
 ELASTIC = ("--hosts", "1:2", "--rejoin", "1")

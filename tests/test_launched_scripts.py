@@ -1,15 +1,17 @@
 """`diamondc launch` starts a Python script in several processes, which train as one."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
-import types
 
+import jax
 import pytest
 
 from diamond.runtime.cli.commands.script import explain_failure
 from diamond.runtime.failures import PeerLostError, RunError
-from tests.helpers.launching import environment, launch
+from tests.helpers.launching import children_of, environment, launch, wait_for_step
 
 SCRIPT = """\
 import json
@@ -77,20 +79,29 @@ def test_a_script_that_fails_is_not_started_again(script, tmp_path):
     assert "restarting" not in errors
 
 
-def test_only_an_error_from_the_collectives_is_taken_for_a_lost_process(capsys):
+@pytest.mark.parametrize(
+    ("kind", "failure"),
+    [(jax.errors.JaxRuntimeError, PeerLostError), (ConnectionResetError, RunError)],
+)
+def test_only_an_error_of_jax_is_taken_for_a_lost_process(kind, failure, capsys):
     import diamond.runtime.base.processes.join  # noqa: F401
 
-    def fail():
-        raise RuntimeError("Gloo all-reduce failed: Connection reset by peer")
+    with pytest.raises(kind) as caught:
+        raise kind("Connection reset by peer")
+    assert type(explain_failure("train.py", caught.value)) is failure
+    assert ("Traceback" in capsys.readouterr().err) == (failure is RunError)
 
-    def explain(module):
-        with pytest.raises(RuntimeError) as caught:
-            types.FunctionType(fail.__code__, {"__name__": module})()
-        return type(explain_failure("train.py", caught.value)), capsys.readouterr().err
 
-    assert explain("jax._src.array") == (PeerLostError, "")
-    kind, printed = explain("__main__")
-    assert kind is RunError and "Traceback" in printed
+@pytest.mark.slow
+def test_a_lost_process_is_reported_in_a_line(script, tmp_path):
+    script.write_text(SCRIPT.replace("steps=6,", "steps=10**7, checkpoint=10,"))
+    out = tmp_path / "run"
+    with launch(script, tmp_path, "--restarts", "0", "--", str(out)) as launched:
+        wait_for_step(launched, out, 10)
+        os.kill(children_of(launched)[1], signal.SIGKILL)
+        _, errors = launched.communicate()
+    assert "rank 1 was killed by SIGKILL" in errors
+    assert "Traceback" not in errors and "train.py failed" not in errors
 
 
 RANKS = """\

@@ -56,6 +56,7 @@ from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.privacy.private import check_private_task, make_secret_shapes
 from diamond.compiler.step.task import BatchShapes, Task, resize_batch, trace_init
 from diamond.dsl import vocabulary
+from diamond.dsl.legality import training
 from diamond.dsl.legality.exchanges.robust import check_pooled_values
 from diamond.dsl.legality.finding import Finding, format_near_multiples, raise_findings
 from diamond.dsl.legality.parallelism.dims import (
@@ -233,6 +234,15 @@ def _check_coded(plan: Plan) -> None:
                 is_unbuilt=True,
             )
             raise_findings([finding])
+
+
+def round_batch_up(scheme: Scheme, batch_shapes: BatchShapes) -> BatchShapes:
+    """Returns the shapes of the next batch size that a scheme splits evenly."""
+    size = next(iter(batch_shapes.values())).shape[0]
+    divisor = math.prod(axis.size for axis in training.list_batch_axes(scheme))
+    divisor *= scheme.train.accumulate * training.count_microbatches(scheme)
+    missing = -size % divisor
+    return resize_batch(batch_shapes, size, size + missing) if missing else batch_shapes
 
 
 def _shard_examples(plan: Plan, batch_shapes: BatchShapes) -> BatchShapes:

@@ -37,4 +37,7 @@ def test_a_drawn_scheme_follows_the_reference(seed, tmp_path):
         np.testing.assert_allclose(
             losses, np.ravel(expected["loss"]), 1e-9, err_msg=f"step {step}"
         )
-    assert_close(program.params(state), engine.params(truth))
+    for member in range(engine.num_members):
+        assert_close(
+            program.member_params(state, member), engine.member_params(truth, member)
+        )

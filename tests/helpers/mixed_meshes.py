@@ -99,7 +99,7 @@ def _draw_one_device(rng: random.Random, features: frozenset[str]) -> Scheme:
           layers = 2; width = 16; heads = 4; context = 12; expansion = 2
           {rng.choice(model)}
         }}
-        data text {{ files = "web.jsonl"; tokenizer = "tokenizer.json" }}
+        data text {{ files = "*.jsonl"; tokenizer = "tokenizer.json" }}
         train {{
           optimizer = {rng.choice(optimizers)}; steps = 12; precision = fp64
           products = {"int8" if "products" in features else "none"}

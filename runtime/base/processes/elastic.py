@@ -2,7 +2,7 @@
 
 Before an elastic launch, `find_elastic_mesh` validates the scheme (the user's training
 configuration) for each possible host count. The outermost mesh axis, which holds
-replicas or shards of the model, shrinks in proportion to the hosts. The devices per
+replicas or ZeRO's shards, shrinks in proportion to the hosts. The devices per
 host and the global batch size stay fixed, so each remaining device gets more work.
 """
 
@@ -125,8 +125,8 @@ def _find_elastic_axis(scheme: Scheme, reshardable: Collection[str]) -> Axis:
     if axis.name not in replicas:
         raise SetupError(
             f"the number of hosts cannot change: `{axis.name}`, the outermost axis, "
-            "has no replicas, and another size of it would change what this scheme "
-            "computes; use a fixed number of hosts"
+            "needs replicas, or `zero` without `expert` and `privacy`; use a fixed "
+            "number of hosts"
         )
     if optimizes_at_server(replicas[axis.name]):
         raise SetupError(

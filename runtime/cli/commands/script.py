@@ -20,6 +20,8 @@ from diamond.runtime.base.processes.peer_failure import as_peer_failure
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.failures import Failure, RunError
 
+_COLLECTIVE_PACKAGES = ("diamond", "jax", "orbax")
+
 
 @click.command(hidden=True)
 @click.argument("file", type=click.Path())
@@ -59,10 +61,13 @@ def explain_failure(file: str, error: Exception) -> Failure:
 
     The traceback is printed, unless the error only says that another process was lost.
     """
+    from jax.errors import JaxRuntimeError
+
     *_, (frame, _) = traceback.walk_tb(error.__traceback__)
     package = frame.f_globals.get("__name__", "").partition(".")[0]
     # The script's own connections can break with the same words as those of Gloo.
-    if package in ("diamond", "jax", "orbax") and (lost := as_peer_failure(error)):
+    is_from_jax = isinstance(error, JaxRuntimeError) or package in _COLLECTIVE_PACKAGES
+    if is_from_jax and (lost := as_peer_failure(error)):
         return lost
     traceback.print_exception(error)
     return RunError(f"{file} failed: {type(error).__name__}")

@@ -25,7 +25,8 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.emit import parse_term
 from diamond.dsl.syntax.printer import build_settings, format_node, format_term
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Scheme, Zero
+from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.runtime.core.checkpoints.identity import (
     CHECKSUMS,
     OPTIMIZER_FIELD,
@@ -111,7 +112,9 @@ def find_resized_axis(saved: Meta, current: Meta) -> str | None:
 
 
 def list_reshardable_axes(scheme: Scheme) -> list[str]:
-    """Returns the axes whose sizes may change when the mesh engine resumes a run.
+    """Returns the axes of `zero` that a run can be sure to resume with at any size.
+
+    Other strategies often reshard too, but only the model tells whether they do.
 
     Example:
         >>> from diamond.dsl.load import load_text
@@ -122,9 +125,12 @@ def list_reshardable_axes(scheme: Scheme) -> list[str]:
         >>> list_reshardable_axes(scheme)
         ['gpu']
     """
+    if scheme.train.privacy:  # Its noise is calibrated for the number of processes.
+        return []
     fields = drop_layout(describe_run(scheme, "mesh", {})["fields"])
     fixed = fields.get(MESH_FIELD, "").split(", ")
-    return [x.name for x in scheme.mesh if f"{x.name} = {x.size}" not in fixed]
+    axes = (axis for axis, _ in iter_strategies(scheme, Zero))
+    return [axis.name for axis in axes if f"{axis.name} = {axis.size}" not in fixed]
 
 
 def is_resharded(saved: Meta, current: Meta) -> bool:

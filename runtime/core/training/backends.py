@@ -14,7 +14,11 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.passes.trace_task import assign_dim_names, plan_scheme
+from diamond.compiler.passes.trace_task import (
+    assign_dim_names,
+    plan_scheme,
+    round_batch_up,
+)
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.compiler.program.consolidation import Reduction
@@ -169,7 +173,9 @@ class MeshEngine(Backend):
             layer_dims=dict(saved.get(LAYER_DIMS_KEY, {})),
         )
         task = assign_dim_names(scheme, task)
-        plan = plan_scheme(scheme, task, program.executables.batch_shapes)
+        # A private run pads its batch for the new mesh, which the old need not divide.
+        shapes = round_batch_up(scheme, program.executables.batch_shapes)
+        plan = plan_scheme(scheme, task, shapes)
         has_new_shards = has_new_mesh or plan.tensors != program.plan.tensors
         return (plan, program.plan) if has_new_shards else None
 

@@ -77,5 +77,11 @@ def find_sizes(text):
 
 def test_shards_come_and_go_unless_they_decide_the_result():
     assert find_sizes("parallelism { zero over host, chip }") == {2: 2, 3: 3}
-    with pytest.raises(SetupError, match="`host`, the outermost axis, has no replicas"):
-        find_sizes("parallelism { ensemble over host; zero over chip }")
+    for text in (
+        "parallelism { pipeline(microbatches = 2) over host; zero over chip }",
+        "parallelism { zero over host; expert(experts = 2) over chip }",
+        "parallelism { zero over host, chip }\n"
+        "train { privacy = private(epsilon = 8) }",
+    ):
+        with pytest.raises(SetupError, match="`host`, the outermost axis, needs"):
+            find_sizes(text)

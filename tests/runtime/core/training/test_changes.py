@@ -60,6 +60,19 @@ def test_it_goes_on_from_the_same_parameters(tmp_path, name) -> None:
     assert diamond.run(scheme(7, **CHANGED[name]), tmp_path).steps == 7
 
 
+def test_a_private_run_resumes_on_a_mesh_that_pads_its_batch_less(tmp_path) -> None:
+    def run(size, steps):
+        text = f"""
+            model mlp {{ width = 4; layers = 1 }}; data digits {{ batch = 24 }}
+            train {{ steps = {steps}; privacy = private(epsilon = 8) }}
+            mesh {{ host = {size} }}; parallelism {{ zero over host }}
+        """
+        return diamond.run(diamond.loads(text), tmp_path, progress=False)
+
+    run(size=2, steps=4)
+    assert run(size=1, steps=4).steps == 4
+
+
 def test_a_schedule_goes_on_from_the_step(tmp_path) -> None:
     diamond.run(scheme(5), tmp_path)
     changed = scheme(6, "cosine(peak = 0.01)")
