@@ -65,7 +65,7 @@ def test_a_script_trains_in_two_processes_as_in_one(script, tmp_path):
         check=True,
     )
     metrics = json.loads(metrics)
-    assert sorted(metrics) == ["loss", "mean_absolute_error", "r2"]
+    assert sorted(metrics) == ["loss", "mean_absolute_error", "r2", "replica_distance"]
     assert metrics == json.loads(alone.stdout)
 
 

@@ -653,6 +653,18 @@ _TEAMS = {
         copy_every=math.inf,
         second_round=SecondRound(victim=3),
     ),
+    "quorum_waits_for_the_team_with_the_last_step": _write(
+        QUORUM,
+        "stores step 6",
+        (faults.kill, "site3", 10),
+        "sends finish",
+        (faults.kill, "site0", 40),
+        "the last step, 8, is not copied yet",
+        "site0 loses its disk after the end",
+        starts=[0, 8],
+        best_step=4,
+        second_round=SecondRound(victim=1),
+    ),
 }
 
 _REPLICAS = {

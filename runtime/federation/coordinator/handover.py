@@ -197,6 +197,10 @@ class Handover:
         """Returns the sites that are waited for, and have yet to answer the result."""
         return self._list_missing() - {x.site for x in self.list_holders()}
 
+    def list_unanswered(self) -> set[int]:
+        """Returns all sites that have yet to answer the result, even under a quorum."""
+        return self._list_unserved() - {x.site for x in self.list_holders()}
+
     def read_inputs(self) -> dict[str, Any]:
         """Returns how to prepare the model's inputs, as most of its senders have it."""
         inputs: dict[str, Any] = parse_json(statistics.mode(self._inputs))

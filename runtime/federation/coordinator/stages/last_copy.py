@@ -41,13 +41,21 @@ def copy_last_step(spec: PipelineSpec, handover: Handover) -> None:
 
 def _collect(collector: CopyCollector, handover: Handover) -> None:
     """Serves the sites while a copy arrives, or while one that is away may bring it."""
-    asked_at = time.monotonic()
+    asked_at, gateway, is_announced = time.monotonic(), handover.gateway, False
     while collector.is_busy or collector.wants_copy:
         collector.tick(wire.LAST_COPY)
         uploading = collector.list_uploading()
         for connection in uploading:
-            handover.gateway.drop_if_hung(connection, asked_at, handover.patience)
+            gateway.drop_if_hung(connection, asked_at, handover.patience)
         needed = {x.site for x in uploading} or handover.list_awaited()
         if not (needed or collector.is_busy):
-            return
+            # A quorum ends without absent sites, but they alone may have this step.
+            if not (collector.wants_copy and (needed := handover.list_unanswered())):
+                return
+            if not is_announced:
+                is_announced = True
+                gateway.note(
+                    f"the last step, {gateway.record.saved[-1].step:,}, is not copied "
+                    f"yet; waiting for site {gateway.label(*sorted(needed))}, or Ctrl-C"
+                )
         handover.receive(needed, collector.receive)
