@@ -98,6 +98,15 @@ _COPIES = {
         "has the model of step 4",
         starts=[0, 6, 4],
     ),
+    "model_spares_the_last_intact_copy": _write(
+        TWO_STAGES,
+        "stores step 10",
+        (faults.damage_copy, COORDINATOR),
+        "the checkpoint of step 10 is corrupt",
+        "has the model of step 12",
+        starts=[0],
+        best_step=12,
+    ),
     "unfinished_copy": _write(
         TWO_STAGES,
         "records step 8",

@@ -11,6 +11,7 @@ import functools
 import json
 import shutil
 from typing import NamedTuple
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -335,7 +336,9 @@ class Training:
     def get_reference(self, *, is_adapted):
         if is_adapted not in self._references:
             scheme = Settings(is_adapted=is_adapted).load_scheme()
-            task = open_session(scheme, self.root).task
+            # A request to the Hub would change the first story that comes here.
+            with mock.patch("diamond.runtime.assembly.pretrained.fetch_pretrained"):
+                task = open_session(scheme, self.root).task
             self._references[is_adapted] = Reference(task, self._data)
         return self._references[is_adapted]
 

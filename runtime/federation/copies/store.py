@@ -181,6 +181,12 @@ class CopyStore:
         A run that loses a disk depends on the newest until the last step is copied, and
         on that of the model's own step until the model is written.
         """
+        # The model also rotates an earlier copy out, which must not be the only intact
+        # one. A damaged copy is set aside here, and then no longer counts.
+        with contextlib.suppress(SetupError):  # A failed read must not cost the model.
+            for copy in reversed([x for x in self.copies if x.step < model_step]):
+                if self.verify(copy):
+                    break
         later = [x for x in self.copies if x.step > model_step]
         for copy in [x for x in self.copies if x.step == model_step] + later[-1:]:
             if copy not in read_checkpoint_ids(self._last) and self.verify(copy):
