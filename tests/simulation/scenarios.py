@@ -307,6 +307,17 @@ _COMMANDS = {
         starts=[0, 6],
         second_round=SecondRound(victim=2),
     ),
+    "damaged_last_copy_begins_anew": _write(
+        dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
+        "copying step 8 from the sites",
+        "coordinator sends receipt",
+        (faults.damage_transfers, COORDINATOR),
+        "the copy of step 8 failed",
+        "the last step, 8, is copied here",
+        starts=[0, 8],
+        copy_every=math.inf,
+        second_round=SecondRound(victim=2),
+    ),
     "best_copy_outlives_two_rounds": _write(
         dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
         "step 2 is copied here",

@@ -29,7 +29,7 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.federation.copies import protocol as wire
 from diamond.runtime.federation.copies.interfaces import Gateway
-from diamond.runtime.federation.copies.packing import PackedFile
+from diamond.runtime.federation.copies.packing import DamagedTransferError, PackedFile
 from diamond.runtime.federation.copies.partial_copy import PartialCopy
 from diamond.runtime.federation.copies.store import CopyStore
 from diamond.runtime.federation.copies.transfers import Download, Source, Upload
@@ -409,7 +409,12 @@ class CopyCollector:
         try:
             self._copy_store.write(uploads, tokenizer, is_last=self._is_last)
         except (Failure, OSError) as error:
-            self._failed.add((_STORE, checkpoint))
+            # What an earlier transfer has left here may be what is damaged. No later
+            # copy makes up for the last one, so that begins once more from its start.
+            is_resumed = any(upload.request.start for upload in uploads)
+            is_damaged = isinstance(error, DamagedTransferError)
+            if not (self._is_last and is_resumed and is_damaged):
+                self._failed.add((_STORE, checkpoint))
             self._warn(
                 f"the copy of step {checkpoint.step:,} failed: {format_reason(error)}"
             )
