@@ -278,7 +278,7 @@ def test_the_module_of_an_example_trains_from_a_file_as_from_python(
             "from_python",
             model=lambda rngs: own_resnet.ResidualNet(colours=1, rngs=rngs),
         ).metrics
-    assert sorted(metrics) == ["accuracy", "f1", "loss"]
+    assert sorted(metrics) == ["accuracy", "f1", "loss", "replica_distance"]
     assert json.loads(out)["metrics"] == metrics
 
 

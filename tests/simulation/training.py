@@ -121,7 +121,8 @@ class Settings:
 
     @property
     def evaluated_steps(self):
-        return list(range(EVALUATE_EVERY, self.num_steps + 1, EVALUATE_EVERY))
+        # A private run that has used up its budget may end at any step.
+        return [*range(EVALUATE_EVERY, self.num_steps, EVALUATE_EVERY), self.num_steps]
 
     @property
     def is_exact(self):
