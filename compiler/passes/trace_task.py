@@ -56,7 +56,6 @@ from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.privacy.private import check_private_task, make_secret_shapes
 from diamond.compiler.step.task import BatchShapes, Task, resize_batch, trace_init
 from diamond.dsl import vocabulary
-from diamond.dsl.legality import training
 from diamond.dsl.legality.exchanges.robust import check_pooled_values
 from diamond.dsl.legality.finding import Finding, format_near_multiples, raise_findings
 from diamond.dsl.legality.parallelism.dims import (
@@ -67,6 +66,7 @@ from diamond.dsl.legality.parallelism.dims import (
     resolve_dim_names,
 )
 from diamond.dsl.legality.timeline import iter_own_codecs, iter_phases
+from diamond.dsl.legality.training import count_batch_parts
 from diamond.dsl.vocabulary import AllReduce, Scheme, Tensor
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.queries.traits import optimizes_at_server
@@ -239,9 +239,7 @@ def _check_coded(plan: Plan) -> None:
 def round_batch_up(scheme: Scheme, batch_shapes: BatchShapes) -> BatchShapes:
     """Returns the shapes of the next batch size that a scheme splits evenly."""
     size = next(iter(batch_shapes.values())).shape[0]
-    divisor = math.prod(axis.size for axis in training.list_batch_axes(scheme))
-    divisor *= scheme.train.accumulate * training.count_microbatches(scheme)
-    missing = -size % divisor
+    missing = -size % count_batch_parts(scheme)
     return resize_batch(batch_shapes, size, size + missing) if missing else batch_shapes
 
 

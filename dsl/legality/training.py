@@ -160,7 +160,7 @@ def check_batch_size(scheme: Scheme) -> Iterator[Finding]:
             factors.append(f"accumulate {num_microbatches}")
         # A batch that only suits these shards may not suit a pipeline.
         num_parts = count_microbatches(scheme)
-        expected = suggest_multiple(batch_size, divisor * num_parts)
+        expected = suggest_multiple(batch_size, count_batch_parts(scheme))
         if num_parts > 1:
             expected += f", since each shard has {num_parts} microbatches"
         yield Finding(
@@ -179,6 +179,12 @@ def count_microbatches(scheme: Scheme) -> int:
     """Returns into how many parts a pipeline splits its batch, or 1 without one."""
     pipelines = iter_active_strategies(scheme, Pipeline)
     return math.lcm(*(pipeline.microbatches for _, pipeline in pipelines))
+
+
+def count_batch_parts(scheme: Scheme) -> int:
+    """Returns the product of shards and microbatches, which must divide a batch."""
+    num_shards = math.prod(axis.size for axis in list_batch_axes(scheme))
+    return num_shards * scheme.train.accumulate * count_microbatches(scheme)
 
 
 def list_batch_axes(scheme: Scheme) -> list[Axis]:

@@ -16,17 +16,16 @@ from flax import nnx
 
 import diamond
 from diamond.compiler.program.build import build_program
-from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Tensor, Transformer
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.core.reference import ReferenceEngine
 from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.columns import Images, images_at
 from tests.helpers.drawn_terms import HOSTED_TERM_DRAWS, TERM_DRAWS, draw_term_with
 from tests.helpers.drawn_terms import plugins as plugins
 from tests.helpers.islands import fp64 as fp64
+from tests.helpers.lockstep import train_in_lockstep
 from tests.helpers.schemes import (
     GENERAL_FEATURES,
     GENERAL_SEEDS,
@@ -74,19 +73,6 @@ def build(scheme, folder):
     data, batch_at = Images(size), functools.partial(images_at, num_examples=size)
     task = make_task(scheme, data)
     return build_program(scheme, task, data.example_shapes()), batch_at
-
-
-def spread_numbers(scheme, state, truth):
-    """Gives each member of a population another number, in both engines."""
-    [domain], size = scheme.vary, scheme.mesh[0].size
-    numbers = [0.005 * (1 + member) for member in range(size)]
-    each = np.repeat(numbers, len(truth.optimizer) // size)
-    optimizers = (
-        replace_numbers(optimizer, {domain.path: number})
-        for optimizer, number in zip(truth.optimizer, each, strict=True)
-    )
-    mine = replace_numbers(state.optimizer, {domain.path: numbers})
-    return state._replace(optimizer=mine), truth._replace(optimizer=tuple(optimizers))
 
 
 @pytest.mark.fast_cases("rows", "population")
@@ -137,28 +123,7 @@ def assert_follows_reference(scheme, tmp_path):
     print(emit_scheme(scheme))
     with jax.enable_x64(True):
         program, batch_at = build(scheme, tmp_path)
-        program.certify()
-        engine = ReferenceEngine(scheme, program.task)
-        state, truth = program.init(jax.random.key(0)), engine.init(jax.random.key(0))
-        if scheme.vary:
-            state, truth = spread_numbers(scheme, state, truth)
-        for step in range(scheme.train.steps):
-            if scheme.vary and step and not step % scheme.parallelism[0].strategy.every:
-                source = step % 2
-                state = program.copy_member(state, source, [1 - source])
-                truth = engine.copy_member(truth, source, [1 - source])
-            state, metrics = program.step(state, batch_at(step))
-            truth, expected = engine.step(truth, batch_at(step))
-            losses = np.asarray(metrics["loss"]).reshape(engine.num_members, -1).mean(1)
-            np.testing.assert_allclose(
-                losses, np.ravel(expected["loss"]), 1e-9, err_msg=f"step {step}"
-            )
-        for member in range(engine.num_members):
-            jax.tree.map(
-                functools.partial(np.testing.assert_allclose, rtol=0, atol=1e-9),
-                jax.tree.leaves(program.member_params(state, member)),
-                jax.tree.leaves(engine.member_params(truth, member)),
-            )
+        engine, state, truth = train_in_lockstep(scheme, program, batch_at)
         if isinstance(scheme.model, Transformer) and not scheme.vary:
             batch = batch_at(scheme.train.steps)
             expected = engine.evaluate(truth, batch)

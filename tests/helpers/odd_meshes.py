@@ -9,7 +9,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.program.build import build_program
-from diamond.dsl.legality.training import list_batch_axes
+from diamond.dsl.legality.training import count_batch_parts
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import (
     Axis,
@@ -64,9 +64,7 @@ def odd_scheme(mesh, blocks, train="", model="tied = true"):
 
 def choose_tokens(scheme):
     """Returns data with the least batch from 4 on that a scheme splits evenly."""
-    counts = [axis.size for axis in list_batch_axes(scheme)]
-    counts += [getattr(x.strategy, "microbatches", 1) for x in scheme.parallelism]
-    num_parts = scheme.train.accumulate * math.prod(counts)
+    num_parts = count_batch_parts(scheme)
     return Tokens(num_parts * math.ceil(4 / num_parts))
 
 

@@ -27,7 +27,7 @@ from hypothesis import strategies as st
 
 from diamond.compiler.step.task import Task
 from diamond.dsl.legality.rules import iter_findings
-from diamond.dsl.legality.training import list_batch_axes
+from diamond.dsl.legality.training import count_batch_parts
 from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import (
     Average,
@@ -277,9 +277,7 @@ def can_host_stages(scheme: Scheme) -> bool:
 
 def choose_batch_size(scheme: Scheme) -> int:
     """Returns the least number of examples from 12 on that a scheme splits evenly."""
-    counts = [axis.size for axis in list_batch_axes(scheme)]
-    counts += [getattr(x.strategy, "microbatches", 1) for x in scheme.parallelism]
-    num_parts = scheme.train.accumulate * math.prod(counts)
+    num_parts = count_batch_parts(scheme)
     return num_parts * math.ceil(12 / num_parts)
 
 

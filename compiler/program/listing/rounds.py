@@ -127,22 +127,19 @@ def _describe(plan: Plan, exchange: Exchange) -> str:
 
 def _format_span(exchange: Exchange) -> str:
     """Returns the condition for the steps of a schedule's phase, or "" for all."""
-    start, stop = exchange.agreement.start, exchange.agreement.stop
+    return " and ".join(_list_bounds(exchange.agreement.start, exchange.agreement.stop))
+
+
+def _list_bounds(start: int, stop: int | None) -> list[str]:
     terms = [f"step >= {start}"] if start else []
-    if stop is not None:
-        terms.append(f"step < {stop}")
-    return " and ".join(terms)
+    return terms if stop is None else [*terms, f"step < {stop}"]
 
 
 def _format_condition(exchange: Exchange, delay: int = 0) -> str:
     """Returns the condition for a round `delay` steps ago, or "" if it always holds."""
     first, every = (exchange.first_due_step or 0) + delay, exchange.every
-    stop = exchange.agreement.stop
-    terms = []
-    if first >= every:
-        terms.append(f"step >= {first}")
-    if stop is not None:
-        terms.append(f"step < {stop}")
+    # Within the first period, the remainder below already rules out earlier steps.
+    terms = _list_bounds(first if first >= every else 0, exchange.agreement.stop)
     if every > 1:
         terms.append(f"step % {every} == {first % every}")
     if exchange.agreement.adaptive:
