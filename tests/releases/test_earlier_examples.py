@@ -17,7 +17,7 @@ REWRITTEN = {"embed.py": 0.01, "own_tensor.py": 0.01, "own_pipeline.py": 0.5}
 
 
 @pytest.mark.filterwarnings(r"ignore:D\d+")
-@pytest.mark.fast_cases("322861fb", "ec5615ce")
+@pytest.mark.fast_cases("322861fb", "9ec9e385", "ec5615ce")
 @pytest.mark.parametrize("release", RELEASES)
 def test_each_scheme_is_accepted(release, tmp_path):
     unpack(f"examples/{release}", tmp_path)
