@@ -39,13 +39,20 @@ STAGES = {
 }
 
 
-def lose_a_process(folder, victim, stage, variables, number=signal.SIGKILL):
-    """Runs two processes, and returns the exit code and the errors of each."""
+def lose_a_process(
+    folder, victim, stage, variables, number=signal.SIGKILL, script=None
+):
+    """Runs two processes, and returns the exit code and the errors of each.
+
+    They train a scheme, or else run the file `script` as `launch` has them do.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
     # Gloo gives up on a connection after 30 s, which must come before JAX's verdict.
     heartbeat = 50 if stage == "connection" else 10
     words = ["run", scheme_in(folder, TINY), "--out", folder / "run"]
+    if script:
+        words = ["script", script]
     words += ["--coordinator", address, "--num-processes", 2, "--heartbeat", heartbeat]
     starts = [["-m", "diamond.runtime.cli"]] * 2
     starts[victim] = ["-c", VICTIM, STAGES[stage], int(number)]
@@ -72,6 +79,26 @@ def test_a_lost_peer_gives_75_and_leaves_no_empty_log(tmp_path, stage, victim):
     codes, errors = lose_a_process(tmp_path, victim, stage, {})
     assert (codes[victim], codes[1 - victim]) == (-signal.SIGKILL, 75), errors
     assert all(log.stat().st_size for log in tmp_path.glob("diamondc-*.log"))
+
+
+SCRIPT = """\
+import os, signal
+
+import jax
+from jax.experimental import multihost_utils
+
+multihost_utils.sync_global_devices("connected")
+if jax.process_index():
+    os.kill(os.getpid(), signal.SIGKILL)
+multihost_utils.sync_global_devices("lost")
+"""
+
+
+def test_a_script_s_collective_that_loses_its_peer_gives_75(tmp_path):
+    (script := tmp_path / "train.py").write_text(SCRIPT)
+    codes, errors = lose_a_process(tmp_path, 1, "shutdown", {}, script=script)
+    assert codes == [75, -signal.SIGKILL], errors
+    assert "another process was lost" in errors[0] and "Traceback" not in errors[0]
 
 
 @pytest.mark.parametrize(
