@@ -86,6 +86,11 @@ def find_preset_value(block: tree.Block, name: tree.Name) -> tree.Value | None:
     return None
 
 
+def has_unknown_preset(block: tree.Block) -> bool:
+    """Returns whether a block includes a preset that does not exist."""
+    return any(load_preset(x.name.text) is None for x in block.select(tree.Include)[:1])
+
+
 def build_default_node(field: Field | None, name: tree.Name) -> tree.Value | None:
     """Returns a field's default as a syntax node, or None if it has no default value.
 

@@ -35,6 +35,7 @@ from diamond.dsl.override_paths import (
     find_written_argument,
     get_statement_key,
     has_link,
+    has_unknown_preset,
     list_statement_keys,
     means_link,
     resolve_constant,
@@ -346,6 +347,9 @@ def _set_statement(
     elif isinstance(old, tree.Setting):
         value = _set_in_value(file, old.value, rest, values[0], family)
         new = replace(old, value=value)
+    elif field is not None and rest and has_unknown_preset(block):
+        # The checker rejects the preset, without which the argument has no term.
+        return block
     elif field is not None or form.body == "settings":
         # The file omits this setting, so start from its effective value.
         default = find_preset_value(block, key) or build_default_node(field, key)

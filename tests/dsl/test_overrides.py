@@ -242,6 +242,11 @@ def test_an_ambiguous_phase_is_refused() -> None:
         load_text(text, overrides=["replicas.a.consistency.every=3"])
 
 
+def test_a_misspelt_preset_is_not_blamed_on_the_arguments_for_it() -> None:
+    arguments = "replicas.host.consistency.every=5", "replicas.host.compression.block=8"
+    assert [x.code for x in refusals("replicas.host=dilocco", *arguments)] == ["D085"]
+
+
 def test_errors_of_the_file_and_of_overrides_come_together() -> None:
     with pytest.raises(SchemeError) as refusal:
         load_text("train { seed = x }", overrides=["train.steps=0"])
