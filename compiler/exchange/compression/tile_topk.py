@@ -17,7 +17,8 @@ one tensor into 2^bits bins, which decode to their means; 16 and 32 bits are flo
 A tensor counts as a matrix of inputs by outputs, and stacked layers and experts as
 separate matrices. Each side of a tile is the largest divisor of the matrix's side up to
 `tile`. Vectors are matrices of one row. For a tile of m values, k = min(m,
-max(at_least, round(density m))). A sharded tensor is tiled shard by shard.
+max(at_least, round(density m))). A sharded tensor is tiled shard by shard. Of a LoRA
+adapter, and of a tensor whose dims have no names, only the last dim counts as outputs.
 
 Cost: one all-gather. Each replica sends every other replica about 2 + log2(m/k) + bits
 bits for each selected value, or only `bits` if k = m, and 2^bits floats per tensor for

@@ -66,6 +66,21 @@ def test_chunks_of_tiles_make_no_difference(monkeypatch, transform, density) -> 
     _compare_with_reference(term, [(16, 32), (16, 16), (8, 24)], [()] * 3)
 
 
+def test_the_reference_tiles_a_leaf_by_its_own_dims_after_a_frozen_one() -> None:
+    term, shape, names = TileTopK(0.25, 8), SHAPES[0], DIMS[0]
+    [[values]] = drawn(2, shapes=[shape])[:1]
+
+    def average(paths):
+        context = reference_context.ExchangeContext(
+            "host", paths, 0, dims={"w": names}, frozen=paths[:-1]
+        )
+        by_member = [[value] * len(paths) for value in values]
+        states = [reference.init(term, by_member[0], 2, context)] * 2
+        return reference.all_reduce(term, by_member, states, context)[0][-1]
+
+    np.testing.assert_array_equal(average(("base", "w")), average(("w",)))
+
+
 def _compare_with_reference(term, shapes, names):
     rounds = drawn(3, shapes=shapes)
     means, state = exchanged(_make(term, shapes, names), rounds)

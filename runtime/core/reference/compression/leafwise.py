@@ -29,15 +29,18 @@ LeafResult = tuple[Array, list[LeafState]]  # The mean, and each member's new st
 
 @dataclass(frozen=True, slots=True)
 class LeafContext:
-    """Identifies one leaf in one exchange, for seeding.
+    """Identifies one leaf in one exchange.
 
     Attributes:
         exchange: The axis, group and counter of the exchange.
-        leaf_index: Position among all exchanged leaves, including dense ones.
+        leaf_index: Position among the sent leaves, which seeds the noise. It counts
+            dense leaves but no frozen ones, so it is no index into the paths.
+        dims: The names of the leaf's dims, where they are known.
     """
 
     exchange: ExchangeContext
     leaf_index: int
+    dims: tuple[str, ...] = ()
 
     def derive_seed(self, stream: Stream) -> int:
         """Returns a seed specific to this leaf and this group of members."""
@@ -49,6 +52,11 @@ class LeafContext:
         seed = noise.fold_in(seed, self.leaf_index)
         samples = noise.sample_uniform(seed, counter=0, rank=0, size=size)
         return 2 * samples.astype(dtype) - 1
+
+
+def _make_leaf_context(exchange: ExchangeContext, index: int) -> LeafContext:
+    dims = exchange.dims.get(exchange.paths[index], ())
+    return LeafContext(exchange, exchange.count_sent(index), dims)
 
 
 class LeafCodec(NamedTuple):
@@ -79,9 +87,7 @@ class LeafCodec(NamedTuple):
         """Returns the initial state of a member that sends `leaves`."""
         compressed_indices = find_compressed_leaves(config, leaves, context.paths)
         return tuple(
-            self.init_leaf(
-                config, leaf, LeafContext(context, context.count_sent(index))
-            )
+            self.init_leaf(config, leaf, _make_leaf_context(context, index))
             if index in compressed_indices
             else self.init_dense(config, leaf)
             for index, leaf in enumerate(leaves)
@@ -111,7 +117,7 @@ class LeafCodec(NamedTuple):
             arrays = [leaves[index] for leaves in values]
             leaf_states = [state[index] for state in states]
             if index in compressed_indices:
-                leaf = LeafContext(context, context.count_sent(index))
+                leaf = _make_leaf_context(context, index)
                 mean, leaf_states = self.average_leaf(config, arrays, leaf_states, leaf)
             else:
                 mean, leaf_states = self.update_dense(

@@ -49,8 +49,7 @@ def average_leaf(
     exchange, like = context.exchange, values[0]
     if like.size == 0:
         return like, states
-    dims = exchange.dims.get(exchange.paths[context.leaf_index], ())
-    places = list_tiles(like.shape, dims, config.tile)
+    places = list_tiles(like.shape, context.dims, config.tile)
     _, height, width = places.shape
     left, right = (_make_basis(n).astype(like.dtype) for n in (height, width))
     k = max(config.at_least, round(config.density * height * width))
