@@ -20,7 +20,6 @@ from diamond.runtime.inference.served import Request
 
 VOCAB_SIZE = 251
 MAX_WAITED_STEPS = 5  # A request gets a token or an error before so many have ended.
-STAY_SECONDS = 90.0
 
 
 def _choose_token(ids):
@@ -81,7 +80,7 @@ class Askers:
         """Presses Ctrl-C once the sites have stayed for a while."""
         operator = self._operator
         while self._world.wait_until(lambda: operator.invariants.has_model):
-            self._world.scheduler.sleep(STAY_SECONDS)
+            self._world.scheduler.sleep(self._world.story.stay_seconds)
             if operator.invariants.has_model:
                 operator.coordinator.stop()
 

@@ -14,6 +14,7 @@ An event is a line of `--notes`, or a host's name with a moment or a way to reco
 import dataclasses
 import math
 
+from diamond.runtime.federation.coordinator.handover import AWAY_SECONDS
 from tests.simulation import faults
 from tests.simulation.rounds import FIRST_STEPS, Branch, SecondRound
 from tests.simulation.scheduler import COORDINATOR
@@ -99,13 +100,27 @@ _COPIES = {
         starts=[0, 6, 4],
     ),
     "model_spares_the_last_intact_copy": _write(
-        TWO_STAGES,
-        "stores step 10",
+        dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
+        "stores step 6",
         (faults.damage_copy, COORDINATOR),
-        "the checkpoint of step 10 is corrupt",
-        "has the model of step 12",
-        starts=[0],
-        best_step=12,
+        "copying step 8 from the sites",
+        (faults.press_ctrl_c, COORDINATOR),
+        "the last step, 8, has no copy here",
+        "site 1 gets its stage of step 4 from the copy",
+        starts=[0, 4],
+        best_step=8,
+        second_round=SecondRound(victim=2),
+    ),
+    "earlier_model_spares_the_last_intact_copy": _write(
+        dataclasses.replace(TWO_STAGES, num_steps=10),
+        "stores step 8",
+        (faults.damage_copy, COORDINATOR),
+        "fetching the model from site 1",
+        (faults.delete_checkpoints, "site1"),
+        "the last step, 10, has no copy here",
+        "site 1 gets its stage of step 6 from the copy",
+        starts=[0, 6],
+        second_round=SecondRound(victim=2),
     ),
     "unfinished_copy": _write(
         TWO_STAGES,
@@ -797,6 +812,20 @@ _PROMPTS = {
         listeners=(1,),
         num_askers=2,
         stays=True,
+    ),
+    "quorum_stays_without_a_last_copy": _write(
+        QUORUM,
+        2,
+        (faults.kill, "site3", 800),
+        "fetching the model from site 1",
+        (faults.delete_checkpoints, "site1"),
+        "the last step, 8, is not copied yet",
+        "the sites stay",
+        "site1 sends decoded",
+        starts=[0],
+        num_askers=1,
+        stays=True,
+        stay_seconds=AWAY_SECONDS + 90,
     ),
     "another_team_answers": _write(
         QUORUM,

@@ -106,6 +106,7 @@ class Story:
         restart_seconds: The longest time until a command that has ended is repeated.
         num_askers: How many people keep prompting the stages.
         stays: Whether the run is served with --stay.
+        stay_seconds: How long after the final model somebody then presses Ctrl-C.
         own_site: The value of --site, if any.
         has_terminal: Whether the commands print to a terminal, and not to a log.
         prefers_change: Whether people try to accept a loss with --change.
@@ -125,6 +126,7 @@ class Story:
     best_step: int = 4
     num_askers: int = 0
     stays: bool = False
+    stay_seconds: float = 90.0
     own_site: int | None = None
     has_terminal: bool = False
     prefers_change: bool = False

@@ -184,13 +184,15 @@ class CopyStore:
         # The model also rotates an earlier copy out, which must not be the only intact
         # one. A damaged copy is set aside here, and then no longer counts.
         with contextlib.suppress(SetupError):  # A failed read must not cost the model.
-            for copy in reversed([x for x in self.copies if x.step < model_step]):
-                if self.verify(copy):
-                    break
+            self._find_newest_intact([x for x in self.copies if x.step < model_step])
+        same = [x for x in self.copies if x.step == model_step and self.verify(x)]
         later = [x for x in self.copies if x.step > model_step]
-        for copy in [x for x in self.copies if x.step == model_step] + later[-1:]:
-            if copy not in read_checkpoint_ids(self._last) and self.verify(copy):
+        for copy in (*same, self._find_newest_intact(later)):
+            if copy and copy not in read_checkpoint_ids(self._last):
                 copy_checkpoint(self.checkpoints.path(copy.step), self._run.last_copy)
+
+    def _find_newest_intact(self, copies: list[CheckpointId]) -> CheckpointId | None:
+        return next(filter(self.verify, reversed(copies)), None)
 
     def adopt_as_model(self, checkpoint: CheckpointId) -> bool:
         """Lets an intact copy stand in for the final model, if there is such a copy."""

@@ -8,7 +8,7 @@ round back to the last copy that was made during training.
 import time
 
 from diamond.runtime.base.system.notes import as_warning
-from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.coordinator.handover import AWAY_SECONDS, Handover
 from diamond.runtime.federation.copies import protocol as wire
 from diamond.runtime.federation.copies.collector import CopyCollector
 from diamond.runtime.federation.stages.spec import PipelineSpec
@@ -41,21 +41,28 @@ def copy_last_step(spec: PipelineSpec, handover: Handover) -> None:
 
 def _collect(collector: CopyCollector, handover: Handover) -> None:
     """Serves the sites while a copy arrives, or while one that is away may bring it."""
-    asked_at, gateway, is_announced = time.monotonic(), handover.gateway, False
+    asked_at, gateway = time.monotonic(), handover.gateway
+    idle_since: float | None = None
     while collector.is_busy or collector.wants_copy:
         collector.tick(wire.LAST_COPY)
         uploading = collector.list_uploading()
         for connection in uploading:
             gateway.drop_if_hung(connection, asked_at, handover.patience)
         needed = {x.site for x in uploading} or handover.list_awaited()
-        if not (needed or collector.is_busy):
+        if needed or collector.is_busy:
+            idle_since = None
+        else:
             # A quorum ends without absent sites, but they alone may have this step.
             if not (collector.wants_copy and (needed := handover.list_unanswered())):
                 return
-            if not is_announced:
-                is_announced = True
+            if idle_since is None:
+                idle_since = time.monotonic()
                 gateway.note(
                     f"the last step, {gateway.record.saved[-1].step:,}, is not copied "
                     f"yet; waiting for site {gateway.label(*sorted(needed))}, or Ctrl-C"
                 )
+            # The handover would wait for ever under `--stay`, or for a site that
+            # connects but never gets ready.
+            elif time.monotonic() > idle_since + AWAY_SECONDS:
+                return
         handover.receive(needed, collector.receive)
