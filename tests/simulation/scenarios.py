@@ -333,6 +333,15 @@ _COMMANDS = {
         copy_every=math.inf,
         second_round=SecondRound(victim=2),
     ),
+    "last_copy_survives_a_failed_read": _write(
+        dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
+        "copying step 8 from the sites",
+        (faults.fail_next_read, COORDINATOR),
+        "coordinator cannot read",
+        "the last step, 8, is copied here",
+        starts=[0, 8],
+        second_round=SecondRound(victim=2),
+    ),
     "best_copy_outlives_two_rounds": _write(
         dataclasses.replace(TWO_STAGES, num_steps=FIRST_STEPS),
         "step 2 is copied here",

@@ -405,9 +405,8 @@ class CopyCollector:
         # The best copy stays until a better one is here, which may never happen.
         copied = [step for step, _ in (*self._copy_store.copies, checkpoint)]
         self._copy_store.checkpoints.best_step = self._choose_best(copied)
-        tokenizer = self._gateway.model.tokenizer
         try:
-            self._copy_store.write(uploads, tokenizer, is_last=self._is_last)
+            self._write(uploads)
         except (Failure, OSError) as error:
             # What an earlier transfer has left here may be what is damaged. No later
             # copy makes up for the last one, so that begins once more from its start.
@@ -439,6 +438,16 @@ class CopyCollector:
                 f"{format_duration(now - self._begun_at)}); at risk from a lost disk: "
                 f"{at_risk}, and those since the last checkpoint"
             )
+
+    def _write(self, uploads: list[Upload]) -> None:
+        tokenizer = self._gateway.model.tokenizer
+        try:
+            self._copy_store.write(uploads, tokenizer, is_last=self._is_last)
+        except (Failure, OSError) as error:
+            if not self._is_last or isinstance(error, DamagedTransferError):
+                raise
+            # One error of this disk must not cost the only copy of the last step.
+            self._copy_store.write(uploads, tokenizer, is_last=True)
 
     def _warn(self, text: str) -> None:
         """Warns once of each problem, whose details follow a colon."""
