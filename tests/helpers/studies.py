@@ -212,10 +212,10 @@ class Consortium:
             assert future.result(PATIENCE).metrics == result.metrics
         return result
 
-    def train_again(self):
+    def train_again(self, **options):
         """Like `train`, with sites that come only once the coordinator is back."""
         self.coordinator.notes.clear()
-        return self.train()
+        return self.train(**options)
 
     def simulate(self):
         session = open_session(load_text(self.text)[0], self.folder / "all")

@@ -6,13 +6,16 @@ import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
+from diamond.runtime.base.storage.steps_at_risk import StepRange
 from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.coordinator.handover import Handover
+from diamond.runtime.federation.coordinator.replicas.transport import ReplicaTransport
 from diamond.runtime.federation.coordinator.serving import ReplicaServing
 from diamond.runtime.federation.messages.protocol import Model
 from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.site.replicas.duties import SiteDuties
 from diamond.runtime.federation.spec.check import check_site_scheme
+from diamond.runtime.federation.state.saved_work import SavedWork
 from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.faults import scale_updates, write_digits
 from tests.helpers.studies import PATIENCE, TABLE, Consortium, kill, write_scheme
@@ -111,7 +114,10 @@ def test_a_returning_site_does_not_adopt_a_forged_state(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_checkpoint_that_one_site_alone_claims_is_passed_over(tmp_path, monkeypatch):
+@pytest.mark.parametrize("have_others_saved", [False, True])
+def test_a_checkpoint_that_one_site_alone_claims_is_passed_over(
+    tmp_path, monkeypatch, have_others_saved
+):
     study = open_study(tmp_path, monkeypatch, sites=3, steps=8, train="checkpoint = 2")
     histories, starts = ModelStore.list_histories, []
 
@@ -123,11 +129,23 @@ def test_a_checkpoint_that_one_site_alone_claims_is_passed_over(tmp_path, monkey
         starts.append(instruction.step)
         return restore(self, instruction)
 
-    study.train()
+    def note_saved(self, site, note_saved=ReplicaTransport._note_saved):
+        is_claim = site.instruction.step == 8 and not have_others_saved
+        return not (is_claim and site.connection.site) and note_saved(self, site)
+
+    def fail_instead_of_waiting(self, loss, **options):
+        pytest.fail(f"the run waits for consent to {loss}")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ReplicaTransport, "_note_saved", note_saved)
+        study.train()
+    monkeypatch.setattr(SavedWork, "advise", fail_instead_of_waiting)
     monkeypatch.setattr(ModelStore, "list_histories", list_older)
     monkeypatch.setattr(SiteDuties, "restore", restore)
     study.text = study.text.replace("steps = 8", "steps = 10")
-    assert study.train_again().steps == 10
+    # A step that enough sites have reported is given up only if the user says so.
+    given_up = [StepRange(7, 8)] if have_others_saved else []
+    assert study.train_again(given_up=given_up).steps == 10
     assert starts == [6, 6, 6]
 
 
