@@ -415,6 +415,9 @@ class Invariants:
         self.promised_step = 0
         self._instances = set()
         known = {*self._recorded, *survey.find_copied()}
+        # Once no record has a step, parts of it at different teams look just like a
+        # save that was cut short.
+        known &= survey.find_mentioned() | survey.find_copied() | survey.find_at_teams()
         self._completed &= survey.find_surviving() & known
         # Only sites keep an archive, whereas a copy gives way to later ones.
         self._archived &= survey.find_at_sites(only_archived=True)

@@ -61,6 +61,17 @@ class Survey:
         num_parts = settings.num_sites if settings.is_masked else settings.num_stages
         return {x for x, held in parts.items() if len(held) == num_parts}
 
+    def find_at_teams(self):
+        """Returns the checkpoints that all stages of some one replica have."""
+        size = self._settings.num_stages
+        teams = (self._sites[x : x + size] for x in range(0, len(self._sites), size))
+        return {
+            checkpoint
+            for team in teams
+            for checkpoint in self.held[team[0]]
+            if all(checkpoint in self.held[host] for host in team)
+        }
+
     def find_redundant(self):
         """Returns the checkpoints that would outlive any one disk."""
         return set.intersection(*map(self.find_surviving, self.held))
