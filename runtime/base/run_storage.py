@@ -52,8 +52,11 @@ class RunStorage:
         """
         return []
 
-    def list_incomplete(self, checkpoints: Path) -> list[int]:
-        """Returns the steps of which `fetch` can download arrays, but no manifest."""
+    def list_without_manifest(self, checkpoints: Path) -> list[int]:
+        """Returns the steps of which `fetch` can download arrays, but no manifest.
+
+        Those that were being written or deleted are left out.
+        """
         return []
 
     def hold(self, peers: Peers, note: NoteFn) -> AbstractContextManager[None]:

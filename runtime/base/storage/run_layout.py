@@ -84,6 +84,11 @@ MAX_MANIFEST_BYTES = 2**30
 MAX_TO_KEEP = 2
 
 
+def locate_mark(checkpoint: Path) -> Path:
+    """Returns the empty file that marks a checkpoint while it is written or deleted."""
+    return checkpoint.with_name(f".{checkpoint.name}{files.PARTIAL_SUFFIX}")
+
+
 def format_step_name(step: int) -> str:
     """Returns the name of a checkpoint's directory."""
     return f"step-{step:08}"

@@ -80,8 +80,6 @@ class CheckpointStore(CheckpointReader):
         best_step: A step that is exempt from rotation, or None. Set by the caller.
         defers_rotation: Whether a save leaves its old steps for the next save, or
             `finish_rotation`, to delete. The most steps on disk at once stay the same.
-        keeps_old_steps: Whether the scheme archives steps or keeps the best one. Set by
-            the caller, since a step that has lost its manifest cannot tell.
 
     Example:
         >>> import tempfile
@@ -94,7 +92,6 @@ class CheckpointStore(CheckpointReader):
 
     best_step: int | None = None
     defers_rotation = False
-    keeps_old_steps = False
 
     def __init__(
         self,
@@ -438,11 +435,7 @@ class CheckpointStore(CheckpointReader):
         steps = [
             x for x in self._iter_steps() if unfinished.lacks_manifest(self.path(x))
         ]
-        if in_bucket := self._storage.list_incomplete(self.directory):
-            complete = self.all_steps()
-            keeps_old = self.keeps_old_steps or any(map(self._is_archived, complete))
-            steps += unfinished.select_unexplained(in_bucket, complete, keeps_old)
-        return sorted(set(steps))
+        return sorted({*steps, *self._storage.list_without_manifest(self.directory)})
 
     def _rotate(self, step: int, best_step: int | None) -> None:
         """Deletes old steps, and then the frozen weights that only they needed."""

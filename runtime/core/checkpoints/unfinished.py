@@ -8,14 +8,14 @@ writes or deletes a step first puts an empty file beside it, and later removes t
       .step-00000100.partial
       step-00000100/
 
-A mark that is missing, as after a power cut, costs only a warning.
+A bucket gets the same marks from its uploader. A mark that is missing, as after a power
+cut, costs only a warning.
 """
 
 import contextlib
-from collections.abc import Collection
 from pathlib import Path
 
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage.run_layout import locate_mark
 from diamond.runtime.core.checkpoints import manifest
 
 
@@ -23,12 +23,12 @@ def mark(folder: Path) -> None:
     """Records that a step's folder is about to be written or deleted."""
     # A deletion has to work on a full disk too.
     with contextlib.suppress(OSError):
-        _locate_mark(folder).open("xb").close()
+        locate_mark(folder).open("xb").close()
 
 
 def unmark(folder: Path) -> None:
     """Records that a step's folder is complete or gone."""
-    _locate_mark(folder).unlink(missing_ok=True)
+    locate_mark(folder).unlink(missing_ok=True)
 
 
 def lacks_manifest(folder: Path) -> bool:
@@ -37,35 +37,5 @@ def lacks_manifest(folder: Path) -> bool:
         not folder.is_symlink()
         and (folder / manifest.STATE_DIR).is_dir()
         and not (folder / manifest.NAME).exists()
-        and not _locate_mark(folder).exists()
+        and not locate_mark(folder).exists()
     )
-
-
-def select_unexplained(
-    incomplete: Collection[int], complete: Collection[int], keeps_old: bool
-) -> list[int]:
-    """Returns those of a bucket's steps without manifests that no crash explains.
-
-    A bucket has no marks, so a step's position decides. A crash leaves a newest step,
-    which was being sent, and an older one, which was being deleted. In a run that
-    archives steps or keeps its best one, the older one may as well be such a step.
-
-    Example:
-        >>> select_unexplained([10, 40], [20, 30], keeps_old=False)
-        []
-        >>> select_unexplained([10, 40, 50], [20, 30], keeps_old=True)
-        [10, 40, 50]
-    """
-    latest = max(complete, default=-1)
-    older = [step for step in incomplete if step < latest]
-    newer = [step for step in incomplete if step > latest]
-    unexplained = []
-    if len(older) > 1 or keeps_old:
-        unexplained += older
-    if len(newer) > 1:
-        unexplained += newer
-    return sorted(unexplained)
-
-
-def _locate_mark(folder: Path) -> Path:
-    return folder.with_name(f".{folder.name}{files.PARTIAL_SUFFIX}")

@@ -58,7 +58,7 @@ from diamond.runtime.extensions.buckets.lease import (
     hold_lease,
 )
 from diamond.runtime.extensions.buckets.publisher import LOST_FILE, Publisher
-from diamond.runtime.extensions.buckets.uploader import CHECKPOINT, Uploader
+from diamond.runtime.extensions.buckets.uploader import CHECKPOINT, Uploader, name_mark
 from diamond.runtime.failures import PeerLostError, RunError, SetupError, wrap_os_errors
 
 # A new run refuses a folder that has files but is no run. These files are exempt, since
@@ -176,11 +176,12 @@ class BucketCopy(RunStorage):
         prefix = checkpoint.relative_to(self._folder).as_posix()
         return [x[len(prefix) + 1 :] for x in self._bucket.list_all(f"{prefix}/state")]
 
-    def list_incomplete(self, checkpoints: Path) -> list[int]:
-        """Returns the steps of which the bucket has shards, but no manifest."""
+    def list_without_manifest(self, checkpoints: Path) -> list[int]:
+        """Returns the steps of which the bucket has shards, but no manifest or mark."""
         prefix = checkpoints.relative_to(self._folder).as_posix()
         steps = []
-        for name in self._bucket.list_folder(prefix)[1]:
+        entries, folders = self._bucket.list_folder(prefix)
+        for name in (x for x in folders if name_mark(x) not in entries):
             path = self._folder / name
             step = parse_step_name(path.name)
             if step is None or (path / MANIFEST_FILE).exists():

@@ -6,10 +6,11 @@ that are on the disks at that moment, so a store that is slow or unreachable mis
 checkpoints and then gets the latest. A round writes in this order:
 
 1. the logs and other files, so that no checkpoint is newer than the logs;
-2. for each checkpoint, newest first, every process's *shards*, the files with its
+2. a mark beside each new checkpoint, which explains any remains of its upload;
+3. for each of them, newest first, every process's *shards*, the files with its
    arrays, and last the *manifest*, which lists the shards and marks it complete;
-3. the deletion of old checkpoints, manifest first;
-4. when the run ends, the merging of each log's pieces into one object, if they fit.
+4. the deletion of old checkpoints, which are marked too, manifest first and marks last;
+5. when the run ends, the merging of each log's pieces into one object, if they fit.
 """
 
 import contextlib
@@ -213,6 +214,8 @@ class Publisher:
                     self._shard_bytes += sum((pins / x).stat().st_size for x in shards)
                 if new or is_closing or time.monotonic() > self._logs_due:
                     self._send_files(is_closing)
+                if self._peers.rank == 0:
+                    self._uploader.mark(new)
             for name in new:
                 with self._together():
                     self._uploader.send_shards(pins, name)

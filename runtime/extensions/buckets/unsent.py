@@ -331,6 +331,8 @@ def _send_copies(
             old = copy.record.mirrored
             names = [x for x, (*stamp, _) in stamps if stamp != old.get(x)]
             uploader.send_files(copy.path, names)
+        if peers.rank == 0:
+            uploader.mark(new)
     for name in new:
         with fail_together(peers):
             for copy in own:

@@ -14,7 +14,11 @@ from pathlib import Path
 
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.log_pieces import to_log_name
-from diamond.runtime.base.storage.run_layout import MANIFEST_FILE, RUN_INFO_FILE
+from diamond.runtime.base.storage.run_layout import (
+    MANIFEST_FILE,
+    RUN_INFO_FILE,
+    locate_mark,
+)
 from diamond.runtime.base.system.background import map_in_background
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.extensions.buckets.bucket import (
@@ -95,6 +99,15 @@ class Uploader:
             if (folder / name).exists():
                 log.send(folder, self._replace, self._delete, merges_all=True)
 
+    def mark(self, checkpoints: list[str]) -> None:
+        """Records that checkpoints are about to be sent or deleted.
+
+        Without its mark, what a kill leaves of one would look like a checkpoint that
+        has lost its manifest, which the next start sets aside with a warning.
+        """
+        for name in checkpoints:
+            self._write(name_mark(name), b"")
+
     def send_shards(self, folder: Path, checkpoint: str) -> None:
         """Sends those of a checkpoint's shards that are in `folder`."""
         names = list_below(folder, folder / checkpoint / "state")
@@ -126,24 +139,42 @@ class Uploader:
         """
         manifests: list[str] = []
         shards: list[str] = []
+        unmarked: list[str] = []
+        marks: list[str] = []  # These explain nothing once the deletions are done.
         for parent in sorted({Path(name).parent for name in known}):
             newest = max((x for x in kept if Path(x).parent == parent), default="")
-            for name in self.bucket.list_folder(str(parent))[1] - kept:
-                if not re.fullmatch(CHECKPOINT, name):
+            entries, folders = self.bucket.list_folder(str(parent))
+            for name in sorted(x for x in folders if re.fullmatch(CHECKPOINT, x)):
+                manifest, mark = f"{name}/{MANIFEST_FILE}", name_mark(name)
+                if name in kept:
+                    if mark in entries and self.bucket.find(manifest):
+                        marks.append(mark)
                     continue
-                if self.bucket.find(f"{name}/{MANIFEST_FILE}"):
-                    manifests.append(f"{name}/{MANIFEST_FILE}")
+                whole = [manifest] if self.bucket.find(manifest) else []
+                own = self._list_shards(name)
+                manifests += whole
+                if (whole or own) and mark not in entries:
+                    unmarked.append(name)
                 # Shards of a step after the newest kept one are left alone, since a run
                 # that has taken over the lease may be writing them.
                 if name < newest and name not in self._undeletable:
-                    try:
-                        shards += self.bucket.list_all(f"{name}/state")
-                    except ObjectNameError as error:
-                        self._undeletable.add(name)
-                        self._note(as_warning(error))
+                    shards += own
+                    if mark in entries or name in unmarked:
+                        marks.append(mark)
+        self.mark(unmarked)
         # The manifests go first, so that no reader finds a checkpoint without shards.
         self._delete(manifests)
-        self._delete(shards)
+        self._delete(shards + marks)
+
+    def _list_shards(self, checkpoint: str) -> list[str]:
+        """Returns a checkpoint's shards, or warns once if they cannot be listed."""
+        if checkpoint not in self._undeletable:
+            try:
+                return list(self.bucket.list_all(f"{checkpoint}/state"))
+            except ObjectNameError as error:
+                self._undeletable.add(checkpoint)
+                self._note(as_warning(error))
+        return []
 
     def _write(self, name: str, data: bytes) -> Version:
         self._check_not_cancelled()
@@ -162,6 +193,11 @@ class Uploader:
     def _check_not_cancelled(self) -> None:
         if self.is_cancelled:
             raise RunError(f"writing {self.bucket.url} was cancelled")
+
+
+def name_mark(checkpoint: str) -> str:
+    """Returns the object that says that a checkpoint is being sent or deleted."""
+    return locate_mark(Path(checkpoint)).as_posix()
 
 
 def list_checkpoints(folder: Path) -> dict[str, str]:

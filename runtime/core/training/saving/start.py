@@ -245,7 +245,6 @@ def find_start(
         SetupError: If the run cannot go on from that checkpoint.
         RunError: If all checkpoints are corrupt.
     """
-    store.checkpoints.keeps_old_steps = bool(schedule.archive_every or schedule.keep)
     store.peers.run_on_first(lambda: check_complete(store))
     source, step = store, store.recover(init)
     saved = store.read_meta(step)

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from obstore.exceptions import AlreadyExistsError
 
-from diamond.dsl.vocabulary import Best
 from diamond.runtime.assembly.run_storage import to_run_path
 from diamond.runtime.base import run_storage
 from diamond.runtime.base.processes.peers import _classify_failure, _make_failure
@@ -58,6 +57,26 @@ def test_after_every_request_the_bucket_has_only_whole_checkpoints(memory):
         latest.append(max((x["step"] for x in manifests.values()), default=0))
     assert latest == sorted(latest)
     assert set(latest) == {0, 1, 2, 3}
+
+
+def test_no_kill_leaves_a_step_that_looks_as_if_it_had_lost_its_manifest(memory):
+    moments = []
+    with training(print) as save:
+        save(1), save(2)
+        wait_for_upload()
+        # After an outage, one round sends two steps, and deletes two others.
+        memory.before = fail
+        save(3), save(4)
+        memory.before = lambda name: moments.append(memory.read_all())
+    assert list_steps(memory) == [3, 4]
+    assert not [name for name in memory.read_all() if name.endswith(".partial")]
+    memory.before = lambda name: None
+    for objects in moments:
+        memory.store.delete(list(memory.read_all()))
+        for name, data in objects.items():
+            memory.store.put(name, data)
+        store = CheckpointStore(open_reader().directory)
+        assert store.list_without_manifest() == []
 
 
 def test_saves_go_on_while_the_store_is_away(memory):
@@ -122,6 +141,7 @@ def test_shards_of_an_interrupted_save_are_replaced_and_other_files_stay(memory)
     shards = [x for x in memory.read_all() if "/state/" in x]
     for name in (*shards, "run/checkpoints/step-00000001/state/other"):
         memory.store.put(name.replace("01/", "02/", 1), b"left over")
+    memory.store.put("run/checkpoints/.step-00000002.partial", b"")
     own = ["run/checkpoints/step-00000001/notes", "run/notes.json", "run-2/run.json"]
     for name in own:
         memory.store.put(name, b"mine")
@@ -404,7 +424,7 @@ def test_a_checkpoint_is_deleted_in_two_requests(memory):
         wait_for_upload()
         memory.deletions.clear()
         save(3)
-    assert len(memory.deletions) == 2
+    assert sum("step-00000001" in str(names) for names in memory.deletions) == 2
     assert list_steps(memory) == [2, 3]
 
 
@@ -473,8 +493,7 @@ def test_a_run_without_any_manifest_is_refused_and_keeps_its_shards(memory):
     assert shards and shards.items() <= memory.read_all().items()
 
 
-@pytest.mark.parametrize("setting", [{"archive_every": 9}, {"keep": Best()}])
-def test_the_only_old_step_is_set_aside_if_the_run_keeps_such(memory, setting):
+def test_an_old_step_that_has_lost_its_manifest_is_set_aside(memory):
     with open_run(to_run_path(URL), "tiny", note=pytest.fail) as run:
         store = CheckpointStore(run.checkpoints)
         store.best_step = 1
@@ -486,8 +505,7 @@ def test_the_only_old_step_is_set_aside_if_the_run_keeps_such(memory, setting):
         pytest.warns(match="lacks its MANIFEST"),
         open_run(to_run_path(URL), "tiny", note=pytest.fail) as run,
     ):
-        schedule = TrainingSchedule(9, **setting)
-        find_start(RunStore(run, Fingerprint({})), schedule, 1, print)
+        find_start(RunStore(run, Fingerprint({})), TrainingSchedule(9), 1, print)
     moved = {k.replace("/state/", ".damaged/state/", 1): v for k, v in shards.items()}
     assert moved and moved.items() <= memory.read_all().items()
 
