@@ -11,6 +11,7 @@ import tempfile
 
 from diamond.runtime.base.storage.sites import RECORD_FILE
 from diamond.runtime.core.checkpoints import manifest
+from diamond.runtime.federation.network.authority import Authority
 from tests.simulation.disks import ARRAYS_FILE, damage_file
 from tests.simulation.training import FILES
 
@@ -360,8 +361,17 @@ def _recall_invitations(strike):
 
 
 def restore_backup(strike):
-    if strike.coordinator.is_listening and _restore_later(strike, strike.coordinator):
+    if _can_back_up(strike.coordinator) and _restore_later(strike, strike.coordinator):
         strike.settle()
+
+
+def _can_back_up(coordinator):
+    """Under masks, the manual asks for a backup that has the keys of all sites."""
+    settings = coordinator.settings
+    if not (coordinator.is_listening and settings.is_masked):
+        return coordinator.is_listening
+    enrolled = Authority.open(coordinator.run_dir).list_enrolled()
+    return len(enrolled) == settings.num_sites
 
 
 def restore_site(strike):
