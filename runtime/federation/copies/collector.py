@@ -444,7 +444,9 @@ class CopyCollector:
         try:
             self._copy_store.write(uploads, tokenizer, is_last=self._is_last)
         except (Failure, OSError) as error:
-            if not self._is_last or isinstance(error, DamagedTransferError):
+            is_stored = uploads[0].checkpoint in self._copy_store.copies
+            is_damaged = isinstance(error, DamagedTransferError)
+            if is_stored or is_damaged or not self._is_last:
                 raise
             # One error of this disk must not cost the only copy of the last step.
             self._copy_store.write(uploads, tokenizer, is_last=True)

@@ -184,15 +184,22 @@ class CopyStore:
         # The model also rotates an earlier copy out, which must not be the only intact
         # one. A damaged copy is set aside here, and then no longer counts.
         with contextlib.suppress(SetupError):  # A failed read must not cost the model.
-            self._find_newest_intact([x for x in self.copies if x.step < model_step])
-        same = [x for x in self.copies if x.step == model_step and self.verify(x)]
-        later = [x for x in self.copies if x.step > model_step]
-        for copy in (*same, self._find_newest_intact(later)):
-            if copy and copy not in read_checkpoint_ids(self._last):
-                copy_checkpoint(self.checkpoints.path(copy.step), self._run.last_copy)
+            for copy in reversed([x for x in self.copies if x.step < model_step]):
+                if self.verify(copy):
+                    break
+        for copy in [x for x in self.copies if x.step == model_step]:
+            self._put_apart(copy)
+        for copy in reversed([x for x in self.copies if x.step > model_step]):
+            if self._put_apart(copy):
+                break
 
-    def _find_newest_intact(self, copies: list[CheckpointId]) -> CheckpointId | None:
-        return next(filter(self.verify, reversed(copies)), None)
+    def _put_apart(self, copy: CheckpointId) -> bool:
+        """Puts a copy where no model displaces it, and returns False if damaged."""
+        if copy in read_checkpoint_ids(self._last):
+            return True
+        if is_intact := self.verify(copy):
+            copy_checkpoint(self.checkpoints.path(copy.step), self._run.last_copy)
+        return is_intact
 
     def adopt_as_model(self, checkpoint: CheckpointId) -> bool:
         """Lets an intact copy stand in for the final model, if there is such a copy."""
