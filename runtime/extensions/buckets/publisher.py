@@ -99,6 +99,8 @@ class Publisher:
         self._mirrored = {x: stamp for x, (*stamp, _) in self._sent_files.items()}
         self._attempted: list[tuple[str, str]] = []
         self._record_sent(list_checkpoints(folder))
+        # A kill may have come before the marks of these were deleted.
+        self._inherited = list(self._sent_checkpoints)
         self._logs_due = time.monotonic() + ROUND_SECONDS
         self._num_begun = self._last_complete = self._shard_bytes = 0
         self._is_closing = self._has_leftovers = self._is_away = False
@@ -215,6 +217,8 @@ class Publisher:
                 if new or is_closing or time.monotonic() > self._logs_due:
                     self._send_files(is_closing)
                 if self._peers.rank == 0:
+                    self._uploader.unmark(self._inherited)
+                    self._inherited = []
                     self._uploader.mark(new)
             for name in new:
                 with self._together():

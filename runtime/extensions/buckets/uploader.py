@@ -9,7 +9,7 @@ import hashlib
 import json
 import os
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
 from diamond.runtime.base.storage import files
@@ -105,8 +105,16 @@ class Uploader:
         Without its mark, what a kill leaves of one would look like a checkpoint that
         has lost its manifest, which the next start sets aside with a warning.
         """
+        if checkpoints:  # A new object has no version that would stop a former owner.
+            self.lease.confirm()
         for name in checkpoints:
             self._write(name_mark(name), b"")
+
+    def unmark(self, complete: Collection[str]) -> None:
+        """Deletes the marks of whole checkpoints, which would hide a lost manifest."""
+        for parent in sorted({Path(name).parent for name in complete}):
+            marked = _list_marked(self.bucket.list_folder(str(parent))[0])
+            self._delete([name_mark(x) for x in sorted(marked) if x in complete])
 
     def send_shards(self, folder: Path, checkpoint: str) -> None:
         """Sends those of a checkpoint's shards that are in `folder`."""
@@ -144,37 +152,40 @@ class Uploader:
         for parent in sorted({Path(name).parent for name in known}):
             newest = max((x for x in kept if Path(x).parent == parent), default="")
             entries, folders = self.bucket.list_folder(str(parent))
-            for name in sorted(x for x in folders if re.fullmatch(CHECKPOINT, x)):
-                manifest, mark = f"{name}/{MANIFEST_FILE}", name_mark(name)
+            marked = _list_marked(entries)
+            found = {x for x in folders if re.fullmatch(CHECKPOINT, x)}
+            for name in sorted((found - kept) | marked):
+                manifest = f"{name}/{MANIFEST_FILE}"
+                is_whole = self.bucket.find(manifest) is not None
                 if name in kept:
-                    if mark in entries and self.bucket.find(manifest):
-                        marks.append(mark)
+                    if is_whole:
+                        marks.append(name_mark(name))
                     continue
-                whole = [manifest] if self.bucket.find(manifest) else []
-                own = self._list_shards(name)
-                manifests += whole
-                if (whole or own) and mark not in entries:
-                    unmarked.append(name)
+                if is_whole:
+                    manifests.append(manifest)
                 # Shards of a step after the newest kept one are left alone, since a run
                 # that has taken over the lease may be writing them.
-                if name < newest and name not in self._undeletable:
-                    shards += own
-                    if mark in entries or name in unmarked:
-                        marks.append(mark)
+                own = self._list_shards(name) if name < newest else None
+                shards += own or []
+                if name not in marked and (is_whole or own):
+                    unmarked.append(name)
+                if own is not None and (name in marked or name in unmarked):
+                    marks.append(name_mark(name))
         self.mark(unmarked)
         # The manifests go first, so that no reader finds a checkpoint without shards.
         self._delete(manifests)
-        self._delete(shards + marks)
+        self._delete(shards)
+        self._delete(marks)
 
-    def _list_shards(self, checkpoint: str) -> list[str]:
-        """Returns a checkpoint's shards, or warns once if they cannot be listed."""
+    def _list_shards(self, checkpoint: str) -> list[str] | None:
+        """Returns a checkpoint's shards, or None with one warning if listing fails."""
         if checkpoint not in self._undeletable:
             try:
                 return list(self.bucket.list_all(f"{checkpoint}/state"))
             except ObjectNameError as error:
                 self._undeletable.add(checkpoint)
                 self._note(as_warning(error))
-        return []
+        return None
 
     def _write(self, name: str, data: bytes) -> Version:
         self._check_not_cancelled()
@@ -198,6 +209,13 @@ class Uploader:
 def name_mark(checkpoint: str) -> str:
     """Returns the object that says that a checkpoint is being sent or deleted."""
     return locate_mark(Path(checkpoint)).as_posix()
+
+
+def _list_marked(objects: Iterable[str]) -> set[str]:
+    """Returns the checkpoints whose marks are among some objects."""
+    marks = (x for x in objects if x.endswith(files.PARTIAL_SUFFIX))
+    names = (x.removesuffix(files.PARTIAL_SUFFIX).replace("/.", "/") for x in marks)
+    return {name for name in names if re.fullmatch(CHECKPOINT, name)}
 
 
 def list_checkpoints(folder: Path) -> dict[str, str]:

@@ -27,6 +27,7 @@ from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.extensions.buckets import clients, lease, publisher, silence
 from diamond.runtime.extensions.buckets.bucket import QUICK_SECONDS, Bucket
 from diamond.runtime.extensions.buckets.lease import Lease, LeaseLostError, hold_lease
+from diamond.runtime.extensions.buckets.uploader import Uploader
 from diamond.runtime.failures import RunError, SetupError
 from tests.helpers.buckets import (
     URL,
@@ -59,6 +60,10 @@ def test_after_every_request_the_bucket_has_only_whole_checkpoints(memory):
     assert set(latest) == {0, 1, 2, 3}
 
 
+def list_marks(memory):
+    return [name for name in memory.read_all() if name.endswith(".partial")]
+
+
 def test_no_kill_leaves_a_step_that_looks_as_if_it_had_lost_its_manifest(memory):
     moments = []
     with training(print) as save:
@@ -69,7 +74,7 @@ def test_no_kill_leaves_a_step_that_looks_as_if_it_had_lost_its_manifest(memory)
         save(3), save(4)
         memory.before = lambda name: moments.append(memory.read_all())
     assert list_steps(memory) == [3, 4]
-    assert not [name for name in memory.read_all() if name.endswith(".partial")]
+    assert not list_marks(memory)
     memory.before = lambda name: None
     for objects in moments:
         memory.store.delete(list(memory.read_all()))
@@ -77,6 +82,36 @@ def test_no_kill_leaves_a_step_that_looks_as_if_it_had_lost_its_manifest(memory)
             memory.store.put(name, data)
         store = CheckpointStore(open_reader().directory)
         assert store.list_without_manifest() == []
+
+
+def test_the_marks_that_a_kill_has_left_are_removed(memory):
+    with training() as save:
+        save(2)
+    whole, never_begun = (f"run/checkpoints/.step-{x:08}.partial" for x in (2, 1))
+    for name in whole, never_begun:
+        memory.store.put(name, b"")
+    with training():
+        pass
+    assert whole not in list_marks(memory)
+    with training() as save:
+        save(3)
+    assert not list_marks(memory)
+    # Google's client deletes the objects of one request in any order.
+    memory.deletions.clear()
+    with training() as save:
+        save(4)
+    for names in memory.deletions:
+        assert len({name.endswith(".partial") for name in names}) == 1
+
+
+def test_a_run_that_has_lost_its_lease_marks_no_checkpoint(memory):
+    with training() as save:
+        save(2)
+    bucket, kept = Bucket(Path("s3/lab/run")), {"checkpoints/step-00000001"}
+    uploader = Uploader(Path(), {}, bucket, Lease(bucket, "former"), pytest.fail)
+    with pytest.raises(LeaseLostError):
+        uploader.delete_checkpoints(kept, kept)
+    assert not list_marks(memory)
 
 
 def test_saves_go_on_while_the_store_is_away(memory):
@@ -424,7 +459,7 @@ def test_a_checkpoint_is_deleted_in_two_requests(memory):
         wait_for_upload()
         memory.deletions.clear()
         save(3)
-    assert sum("step-00000001" in str(names) for names in memory.deletions) == 2
+    assert sum("step-00000001/" in str(names) for names in memory.deletions) == 2
     assert list_steps(memory) == [2, 3]
 
 
