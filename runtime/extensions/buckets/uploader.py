@@ -163,14 +163,15 @@ class Uploader:
                     continue
                 if is_whole:
                     manifests.append(manifest)
-                # Shards of a step after the newest kept one are left alone, since a run
-                # that has taken over the lease may be writing them.
-                own = self._list_shards(name) if name < newest else None
-                shards += own or []
+                own = self._list_shards(name)
                 if name not in marked and (is_whole or own):
                     unmarked.append(name)
-                if own is not None and (name in marked or name in unmarked):
-                    marks.append(name_mark(name))
+                # Shards of a step after the newest kept one are left alone, since a run
+                # that has taken over the lease may be writing them.
+                if name < newest and own is not None:
+                    shards += own
+                    if name in marked or name in unmarked:
+                        marks.append(name_mark(name))
         self.mark(unmarked)
         # The manifests go first, so that no reader finds a checkpoint without shards.
         self._delete(manifests)

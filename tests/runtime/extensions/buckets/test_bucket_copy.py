@@ -513,6 +513,15 @@ def test_steps_that_have_lost_their_manifests_are_set_aside(memory):
         assert objects[name.replace("/state/", ".damaged/state/", 1)] == data
 
 
+def test_a_later_step_without_its_manifest_is_set_aside_only_once(memory):
+    with training() as save:
+        save(1), save(9)
+    memory.store.delete("run/checkpoints/step-00000009/MANIFEST.json")
+    with pytest.warns(match="lacks its MANIFEST"), training() as save:
+        save(2)
+    assert CheckpointStore(open_reader().directory).list_without_manifest() == []
+
+
 def test_a_run_without_any_manifest_is_refused_and_keeps_its_shards(memory):
     with training() as save:
         save(1)
