@@ -444,12 +444,12 @@ class CopyCollector:
         try:
             self._copy_store.write(uploads, tokenizer, is_last=self._is_last)
         except (Failure, OSError) as error:
-            is_stored = uploads[0].checkpoint in self._copy_store.copies
-            is_damaged = isinstance(error, DamagedTransferError)
-            if is_stored or is_damaged or not self._is_last:
+            if not self._is_last or isinstance(error, DamagedTransferError):
                 raise
-            # One error of this disk must not cost the only copy of the last step.
-            self._copy_store.write(uploads, tokenizer, is_last=True)
+            # One error of this disk must not cost the only copy of the last step. That
+            # is already stored if the error came while older copies were deleted.
+            if uploads[0].checkpoint not in self._copy_store.copies:
+                self._copy_store.write(uploads, tokenizer, is_last=True)
 
     def _warn(self, text: str) -> None:
         """Warns once of each problem, whose details follow a colon."""

@@ -163,16 +163,18 @@ class CopyStore:
 
     def verify(self, checkpoint: CheckpointId) -> bool:
         """Returns whether a copy is intact, and sets a damaged one aside."""
-        if checkpoint not in self.copies:
-            return False
-        store = self._stores[checkpoint]
-        folder = store.path(checkpoint.step)
-        try:
-            manifest.check_files(manifest.read_manifest(folder), folder)
-        except CorruptCheckpointError as error:
-            with contextlib.suppress(FileNotFoundError):
-                store.quarantine(checkpoint.step, str(error))
-            self._refresh()
+        # A copy that was put apart may be in both stores, as links to the same files.
+        # If the first is set aside, the second takes its place and is checked too.
+        for store in (self.checkpoints, self._last):
+            if self._stores.get(checkpoint) is not store:
+                continue
+            folder = store.path(checkpoint.step)
+            try:
+                manifest.check_files(manifest.read_manifest(folder), folder)
+            except CorruptCheckpointError as error:
+                with contextlib.suppress(FileNotFoundError):
+                    store.quarantine(checkpoint.step, str(error))
+                self._refresh()
         return checkpoint in self.copies
 
     def preserve_displaced(self, model_step: int) -> None:
@@ -194,9 +196,12 @@ class CopyStore:
                 break
 
     def _put_apart(self, copy: CheckpointId) -> bool:
-        """Puts a copy where no model displaces it, and returns False if damaged."""
+        """Puts a copy where no model displaces it, and returns whether it is intact."""
         if copy in read_checkpoint_ids(self._last):
-            return True
+            # Nothing displaces this one, so a failed read need not cost the model.
+            with contextlib.suppress(SetupError):
+                return self.verify(copy)
+            return False
         if is_intact := self.verify(copy):
             copy_checkpoint(self.checkpoints.path(copy.step), self._run.last_copy)
         return is_intact

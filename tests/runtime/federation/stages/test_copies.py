@@ -334,6 +334,25 @@ def test_a_stored_copy_puts_off_the_next_except_at_a_stop(
     assert bool(coordinator.sent[0]) == is_asked
 
 
+def test_an_error_after_the_last_copy_is_stored_does_not_disown_it(
+    tmp_path, monkeypatch
+):
+    coordinator = FakeCoordinator(tmp_path, monkeypatch)
+
+    def fail_in_rotation(*arguments, **options):
+        coordinator.copy_store.copies = [SAVED]
+        raise OSError("an old copy cannot be deleted")
+
+    coordinator.copy_store.write.side_effect = fail_in_rotation
+    coordinator.collector._is_last = True
+    for site in (2, 3):
+        coordinator.upload(site, coordinator.sent[site][0].token)
+    coordinator.collector.close()
+    assert coordinator.copy_store.write.call_count == 1
+    assert coordinator.notes[-1] == "the last step, 2, is copied here"
+    assert coordinator.collector.list_copies() == [SAVED]
+
+
 @pytest.mark.parametrize(("changed_at", "is_asked"), [(3, True), (4, False)])
 def test_no_step_from_before_a_change_is_copied(
     changed_at, is_asked, tmp_path, monkeypatch

@@ -5,6 +5,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.checkpoints import CheckpointStore
 from diamond.runtime.failures import RunError, SetupError
 from diamond.runtime.federation.copies import (
@@ -37,6 +38,7 @@ from tests.runtime.federation.test_site_store import describe
 def test_exchanges_go_on_from_a_copy_only_under_the_same_cut(tmp_path, monkeypatch):
     copies = object.__new__(store.CopyStore)
     copies.checkpoints = CheckpointStore(tmp_path / "checkpoints")
+    copies._last = CheckpointStore(tmp_path / "last")
     copies.stages = [STAGE]
     copies.copies, copies._stores = [SAVED], {SAVED: copies.checkpoints}
     copies._spec = mock.Mock()
@@ -185,3 +187,26 @@ def test_an_upload_that_meets_a_full_disk_fails_without_blame(coordinator, monke
     coordinator.upload(3, coordinator.sent[3][-1].token)
     assert not coordinator.collector.supply(coordinator.connections[1], SAVED)
     assert not coordinator.connections[3].dropped_for
+
+
+@pytest.mark.filterwarnings("ignore:.*is corrupt")
+@pytest.mark.parametrize("model_step", [8, 4])
+def test_a_copy_that_is_damaged_once_apart_does_not_count(tmp_path, model_step):
+    copies = object.__new__(store.CopyStore)
+    copies._run = run = RunDirectory(tmp_path)
+    copies.checkpoints = CheckpointStore(run.checkpoints)
+    copies._last = CheckpointStore(run.last_copy.checkpoints)
+    for step in (6, 8):
+        copies.checkpoints.save(step, {"x": np.ones(1)}, {"history": "a"})
+    copies._refresh()
+    copies.preserve_displaced(model_step)
+    # The coordinator is killed here, and its next start ends the run once more.
+    for folder in (copies.checkpoints.path(8), copies._last.path(8)):
+        next(folder.rglob("_METADATA")).write_text("{}")
+    copies._refresh()
+    if model_step == 8:
+        assert not copies.adopt_as_model(*parse_ids("8a"))
+    copies.preserve_displaced(model_step)
+    copies.checkpoints.discard_after(model_step)
+    copies._refresh()
+    assert copies.copies == parse_ids("6a")
