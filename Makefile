@@ -1,10 +1,9 @@
-# Every target does its own set-up: Python >= 3.11 and make are all it takes.
+# Every target does its own set-up: Python >= 3.14 and make are all it takes.
 #
 #   make demo                     train on the digits over 8 virtual devices
 #   make test                     the cheap tests, and a whole run on each engine
 #   make test-merge               all other tests but the slow ones; TESTS=... selects
 #   make test-sample              the slow ones that .ci/sample names
-#   make test-jax                 the part of the first two that depends most on JAX
 #   make test-changed             slow tests of the last change, or of all SINCE=COMMIT
 #   make sweep SEED=5000 COUNT=9  many seeds for each test of drawn cases
 #   make test-all                 all tests; in parts with SHARE=1/4, SHARE=2/4, ...
@@ -13,10 +12,13 @@
 #   make durations                measure anew which tests are cheap
 #   make sample                   measure anew which slow ones every merge runs
 #   make docs                     build the manual as a site, in build/docs/site
-#   make test PYTHON=python3.12   the same on another interpreter
+#   make test PYTHON=python3.15   the same on another interpreter
 #   make test UV=                 install with pip, even if uv is there
 
-PYTHON ?= python3
+# The slow tests need the version in .python-version, since Ray has no build for a later one.
+PINNED_PYTHON := python$(shell cat .python-version)
+DEFAULT_PYTHON := $(shell $(PINNED_PYTHON) -c '' 2>/dev/null && echo $(PINNED_PYTHON) || echo python3)
+PYTHON ?= $(DEFAULT_PYTHON)
 WORKERS ?= 2
 UV ?= $(shell command -v uv)
 SEED ?= 0
@@ -24,7 +26,7 @@ NUM_CONCERNED ?= 12
 
 SHELL := /bin/bash
 VERSION := $(shell $(PYTHON) -c 'import platform as p; print(p.python_version())' 2>/dev/null)
-VENV := $(if $(filter python3,$(PYTHON)),.venv,.venv-$(notdir $(PYTHON)))
+VENV := $(if $(filter $(DEFAULT_PYTHON),$(PYTHON)),.venv,.venv-$(notdir $(PYTHON)))
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed-$(VERSION)
 PLATFORM := $(shell uname -s)-$(shell uname -m)
@@ -33,15 +35,14 @@ RUN = runs/demo-$(shell date +%Y%m%d-%H%M%S)
 PIP_INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile
 INSTALL := $(if $(UV),"$(UV)" pip install --quiet --python $(BIN)/python,$(PIP_INSTALL))
 ADD_COMPILER := $(INSTALL) --no-deps -c .ci/compilers.lock --target
-TORCH := torch-2.13.0
-WITH_EXTRAS = PYTHONPATH="$(CURDIR)/$(VENV)/$(TORCH):$(CURDIR)/$(VENV)/jupyter:$(CURDIR)/$(VENV)/ray$(MORE_EXTRAS)"
+WITH_EXTRAS = PYTHONPATH="$(CURDIR)/$(VENV)/torch:$(CURDIR)/$(VENV)/jupyter:$(CURDIR)/$(VENV)/ray$(MORE_EXTRAS)"
 MEASURE = CHECKOUT="$(CURDIR)" COVERAGE_PROCESS_START="$(CURDIR)/.ci/coverage.ini" \
   COVERAGE_FILE="$(CURDIR)/.cache/coverage/$(1)"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 # Slow tests often wait for other processes or for a thin link, so they get one more worker.
 SLOW_PYTEST := $(BIN)/python -m pytest -n $$(($(WORKERS) + 1)) --dist worksteal -rfEs
 
-TESTING := quick test test-merge test-sample test-jax test-changed sweep test-all
+TESTING := quick test test-merge test-sample test-changed sweep test-all
 .PHONY: $(TESTING) coverage durations sample
 .PHONY: demo environment extras compilers check docs bench frontier format clean
 
@@ -65,12 +66,6 @@ test-merge: $(STAMP)
 test-sample: extras
 	$(WITH_EXTRAS) $(SLOW_PYTEST) -m sample $(TESTS)
 
-# Of the costly cases, these use the most of JAX's private names, of its traced programs,
-# and of the text of compiled ones.
-JAX_TESTS := $(addprefix tests/compiler/,actors step/offload program transformation backend/test_private_names.py)
-test-jax: test
-	$(PYTEST) -m merge $(JAX_TESTS)
-
 test-changed: extras
 	$(WITH_EXTRAS) $(SLOW_PYTEST) --concerned $(NUM_CONCERNED) \
 	  $(if $(SINCE),--since $(SINCE))
@@ -78,9 +73,8 @@ test-changed: extras
 sweep: $(STAMP)
 	$(PYTEST) -m "sweep or hypothesis" --seed $(SEED) $(if $(COUNT),--count $(COUNT)) $(TESTS)
 
-test-all: TORCH := torch-2.14.1
-test-all: MORE_EXTRAS = :$(CURDIR)/$(VENV)/loaders
-test-all: $(VENV)/torch-2.14.1 $(VENV)/jupyter $(VENV)/ray $(VENV)/loaders compilers
+test-all: MORE_EXTRAS = :$(CURDIR)/$(VENV)/loaders:$(CURDIR)/$(VENV)/timm
+test-all: extras $(VENV)/loaders $(VENV)/timm
 	$(WITH_EXTRAS) $(PYTEST) --seed $(SEED) $(if $(SHARE),--share $(SHARE))
 
 # Under TESTS, a tier may have no case, for which pytest's status is 5. A gap in the gate
@@ -104,25 +98,23 @@ durations: $(STAMP)
 	$(PYTEST) -m "not slow and not merge" --record-durations
 
 # Only slow tests need these.
-extras: $(VENV)/$(TORCH) $(VENV)/jupyter $(VENV)/ray compilers
+extras: $(VENV)/torch $(VENV)/jupyter $(VENV)/ray compilers
 
 # PyTorch stays off the environment's path, so `make test` shows that nothing else needs
-# it. timm needs torchvision, which fails beside a build without CUDA, so a merge omits it.
-# Of TRL, the tests read only the chat templates. pip installs these even where uv is,
+# it. Of TRL, the tests read only the chat templates. pip installs these even where uv is,
 # since its configuration may name a build of PyTorch without CUDA.
-$(VENV)/torch-2.14.1: TIMM := timm
-$(VENV)/torch-%: .ci/torch.lock $(STAMP)
+$(VENV)/torch: .ci/torch.lock $(STAMP)
 	@echo "installing PyTorch and transformers into $@"
 	@rm -rf $@ $@.partial
 	@$(PIP_INSTALL) -c requirements.lock -c .ci/torch.lock \
-	  --target $@.partial torch==$* transformers peft bitsandbytes $(TIMM)
+	  --target $@.partial torch transformers peft bitsandbytes
 	@$(PIP_INSTALL) -c .ci/torch.lock --target $@.partial --no-deps trl
 	@mv $@.partial $@
 
 # These stay off that path too. Flax would import IPython in every process, only slow tests
-# need Ray, only `make test-all` needs the libraries of loaders, and only `make docs` needs
-# the generator of the site.
-$(VENV)/jupyter $(VENV)/ray $(VENV)/loaders $(VENV)/docs: $(VENV)/%: .ci/%.lock $(STAMP)
+# need Ray, only `make test-all` needs timm and the libraries of loaders, and only
+# `make docs` needs the generator of the site.
+$(addprefix $(VENV)/,jupyter ray loaders timm docs): $(VENV)/%: .ci/%.lock $(STAMP)
 	@echo "installing $< into $@"
 	@rm -rf $@ $@.partial
 	@$(INSTALL) --no-deps -r $< --target $@.partial
@@ -174,13 +166,13 @@ format: $(STAMP)
 
 # The environment is made anew when the interpreter, the lock or pyproject.toml changes.
 $(STAMP): requirements.lock pyproject.toml
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-	  echo "Diamond needs Python 3.11 or newer: $(PYTHON) is $(or $(VERSION),not there)." >&2; \
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' 2>/dev/null || { \
+	  echo "Diamond needs Python 3.14 or newer: $(PYTHON) is $(or $(VERSION),not there)." >&2; \
 	  echo "Name another one: make $(or $(MAKECMDGOALS),demo) PYTHON=..." >&2; \
 	  exit 2; }
 	@echo "installing into $(VENV) for Python $(VERSION)"
 	@$(PYTHON) -m venv --clear $(VENV)
-	@$(INSTALL) -r requirements.lock $(if $(UV),|| { \
+	@$(INSTALL) --no-deps -r requirements.lock $(if $(UV),|| { \
 	  echo "uv ignores the configuration of pip. To use pip: make $(MAKECMDGOALS) UV=" >&2; \
 	  exit 2; })
 	@$(INSTALL) --no-deps --no-build-isolation -e .

@@ -12,7 +12,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Generator, Iterator
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
@@ -48,8 +47,6 @@ if platform.machine() == "x86_64":
 # than half of the time.
 flags += ["--xla_backend_optimization_level=0"]
 flags += ["--xla_cpu_parallel_codegen_split_count=1"]
-if metadata.version("jaxlib").startswith("0.10."):  # later ones do not know it
-    flags.append("--xla_cpu_use_fusion_emitters=false")
 os.environ.setdefault("XLA_FLAGS", " ".join(flags))
 # Else each operation carries ten frames of Python's stack through all of XLA's passes.
 os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")

@@ -20,33 +20,31 @@ def run_ci(tmp_path):
     for name in ("run", "other-python", "tools"):
         shutil.copy(CI / name, folder)
     scripts = dict.fromkeys(("make", "installed", *TOOLS), STEP)
-    # An interpreter is asked which end of JAX's range it gets.
-    scripts["python3"] = "echo $SIDE"
-    scripts["python3.11"] = "echo old"
-    scripts["python3.12"] = scripts["python3.13"] = "echo new"
+    (tmp_path / ".python-version").write_text("3.14\n")
+    # An interpreter is asked for its version.
+    scripts |= {f"python{x}": f"echo {x}" for x in ("3.14", "3.15")}
     scripts["list-pythons"] = "printf '%s\\n' $PYTHONS"
     for name, text in scripts.items():
         (folder / name).write_text(f"#!/bin/sh\n{text}\n")
         (folder / name).chmod(0o755)
 
     def run(**variables):
-        env = {"PATH": f"{folder}:{os.environ['PATH']}", "SIDE": "old"}
-        env["PYTHONS"] = "./python3.13 ./python3.12 ./python3.11"
+        env = {"PATH": f"{folder}:{os.environ['PATH']}"}
+        env["PYTHONS"] = "./python3.15 ./python3.14"
         env |= variables
         return subprocess.run(folder / "run", env=env, capture_output=True, text=True)
 
     return run
 
 
-@pytest.mark.parametrize(("side", "other"), [("old", "3.12"), ("new", "3.11")])
-def test_the_gate_runs_on_both_ends_of_jax(run_ci, tmp_path, side, other):
-    done = run_ci(SIDE=side)
+def test_the_gate_also_runs_on_the_newest_python(run_ci, tmp_path):
+    done = run_ci()
     assert done.returncode == 0
     assert done.stdout.splitlines()[-5:] == [
         "make test",
         "make test-merge",
         "make test-sample",
-        f"make test-jax PYTHON={tmp_path}/.ci/python{other}",
+        f"make test PYTHON={tmp_path}/.ci/python3.15",
         "make test-changed",
     ]
 
@@ -64,9 +62,9 @@ def test_a_slow_machine_takes_the_same_steps(run_ci):
 
 
 def test_a_missing_python_is_named_and_a_variable_can_give_it(run_ci):
-    done = run_ci(PYTHONS="./python3.11")
+    done = run_ci(PYTHONS="./python3.14")
     assert done.returncode
-    assert "need Python 3.12 or newer" in done.stderr
+    assert "needs a Python newer than 3.14" in done.stderr
     assert not done.stdout
-    done = run_ci(PYTHONS="./python3.11", OTHER_PYTHON="/opt/python3.14")
-    assert "make test-jax PYTHON=/opt/python3.14\n" in done.stdout
+    done = run_ci(PYTHONS="./python3.14", OTHER_PYTHON="/opt/python3.16")
+    assert "make test PYTHON=/opt/python3.16\n" in done.stdout

@@ -43,7 +43,7 @@ LAYERS = {
         copies decoding site coordinator
     """,
     "compiler/backend": """
-        device_grid cores processor row_products convolutions compat folding
+        device_grid cores processor convolutions compat folding
         fused_update collector random_bits vectorize labels
     """,
 }

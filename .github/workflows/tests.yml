@@ -1,4 +1,4 @@
-# Each change gets the gate, on both ends of JAX's range. Once a week, all tests run.
+# Each change gets the gate, on both versions of Python. Once a week, all tests run.
 name: tests
 
 on:
@@ -22,16 +22,16 @@ env:
 jobs:
   gate:
     if: github.event_name == 'push' || github.event_name == 'pull_request'
-    name: gate on the ${{ matrix.jax }} JAX
+    name: gate on Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
-        # requirements.lock chooses the JAX by the version of Python.
+        # The slow tests need Ray, which has no build for Python 3.15.
         include:
-          - {jax: oldest, python: "3.11", targets: check docs test test-merge test-sample test-changed}
-          - {jax: newest, python: "3.12", targets: test test-merge}
+          - {python: "3.14", targets: check docs test test-merge test-sample test-changed}
+          - {python: "3.15", targets: test test-merge}
     steps:
       - uses: actions/checkout@v7
         with:
@@ -42,27 +42,26 @@ jobs:
       - uses: astral-sh/setup-uv@v8.3.1
       - name: Make room for PyTorch
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      - run: make ${{ matrix.targets }}
+      - run: make ${{ matrix.targets }} PYTHON=python${{ matrix.python }}
         env:
           SINCE: ${{ github.event.pull_request.base.sha || github.event.before }}
-      - if: matrix.jax == 'newest'
+      - if: matrix.python == '3.15'
         run: .ci/installed
 
   everything:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    name: share ${{ matrix.share }} on Python ${{ matrix.python }}
+    name: share ${{ matrix.share }}
     runs-on: ubuntu-24.04
     timeout-minutes: 350
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12"]
         share: [1, 2, 3, 4, 5, 6]
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - uses: astral-sh/setup-uv@v8.3.1
       - uses: mamba-org/setup-micromamba@v3
       - name: Make room for PyTorch

@@ -66,7 +66,7 @@ def time_check(folder: Path, base: str) -> None:
 
 def compile_check(device: Device) -> None:
     """Prints the temporary memory of each array's checksum."""
-    sharding = jax.sharding.SingleDeviceSharding(describe_devices(device, 1)[0])
+    sharding = jax.sharding.make_single_device_sharding(describe_devices(device, 1)[0])
     for name, (shape, dtype) in ARRAYS.items():
         array = jax.ShapeDtypeStruct(shape, dtype, sharding=sharding)
         sizes = frozen_check.sum_bits.lower(array).compile().memory_analysis()

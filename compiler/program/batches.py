@@ -160,7 +160,7 @@ def find_local_rows(shape: tuple[int, ...], sharding: Sharding) -> slice:
     """Returns the smallest slice of dim 0 that covers this process's shards.
 
     Example:
-        >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+        >>> sharding = jax.sharding.make_single_device_sharding(jax.devices()[0])
         >>> find_local_rows((4, 2), sharding)
         slice(0, 4, None)
     """
@@ -181,7 +181,7 @@ def put_global_array(
         sharding: Sharding of the result, which may span several processes.
 
     Example:
-        >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+        >>> sharding = jax.sharding.make_single_device_sharding(jax.devices()[0])
         >>> put_global_array(np.ones((4, 2)), (4, 2), sharding).shape
         (4, 2)
     """

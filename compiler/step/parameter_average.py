@@ -42,7 +42,7 @@ class ParameterAverage:
         padding: Gives the parameters the shapes of the optimizer state.
 
     Example:
-        >>> sharding = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+        >>> sharding = jax.sharding.make_single_device_sharding(jax.devices()[0])
         >>> average = ParameterAverage(0.5, {"w": sharding})
         >>> a = average.init({"w": jnp.ones(1)})
         >>> average.update(a, {"w": jnp.zeros(1)}, 98)["w"]

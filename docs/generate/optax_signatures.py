@@ -34,6 +34,8 @@ NO_SCHEDULES = {
     ("optimistic_gradient_descent", "alpha"),
     ("optimistic_gradient_descent", "beta"),
 }
+# Optax has these before an argument that schemes may give by position, so they go last.
+MOVED_TO_END = {("adabelief", "weight_decay")}
 
 
 def optax_signatures() -> str:
@@ -79,7 +81,8 @@ def _functions(
 def _line(path: str, function: Callable[..., Any]) -> str:
     name = path.rpartition(".")[2]
     arguments = {}
-    for one in inspect.signature(function).parameters.values():
+    parameters = inspect.signature(function).parameters.values()
+    for one in sorted(parameters, key=lambda x: (name, x.name) in MOVED_TO_END):
         if one.name in NO_PLAIN_VALUES and not isinstance(one.default, bool):
             assert one.default is not inspect.Parameter.empty, (name, one.name)
             continue

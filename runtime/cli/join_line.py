@@ -8,7 +8,7 @@ import contextlib
 import re
 import shlex
 import sys
-from collections.abc import Iterable
+from collections.abc import Collection
 from pathlib import Path
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
@@ -74,11 +74,13 @@ def format_program() -> str:
     return _format_uv_command(url, extras)
 
 
-def _format_uv_command(url: str, extras: Iterable[str]) -> str:
+def _format_uv_command(url: str, extras: Collection[str]) -> str:
     requirement = f"{PROGRAM}[{','.join(sorted([*_COMMON_EXTRAS, *extras]))}] @ {url}"
     # uv reads from a repository which Python it needs. For an archive, it takes the
     # first on the `PATH`, and fails if that is too old.
-    python = [] if url.startswith("git+") else ["--python", ">=3.11"]
+    python = [] if url.startswith("git+") else ["--python", ">=3.14"]
+    if "privacy" in extras:  # Its accountant needs dm-tree, which has no later build.
+        python = ["--python", "3.14"]
     return shlex.join(["uv", "tool", "run", "--from", requirement, *python, PROGRAM])
 
 

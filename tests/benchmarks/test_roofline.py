@@ -75,7 +75,7 @@ from diamond.runtime.base.targets import describe_devices
 from diamond.runtime.tools.doctor.eight_bits import _run_layer
 
 for name in sys.argv[1:]:
-    sharding = jax.sharding.SingleDeviceSharding(describe_devices(name, 1)[0])
+    sharding = jax.sharding.make_single_device_sharding(describe_devices(name, 1)[0])
     x = jax.ShapeDtypeStruct((1024, 1024), "bfloat16", sharding=sharding)
     for products in ("int8", "fp8"):
         lowered = _run_layer.lower(products, x, x, x)

@@ -91,7 +91,7 @@ def test_an_archive_is_named_with_its_hash_and_its_python(install, tmp_path, fie
     install(fields)
     requirement = f"diamondc[data,sites] @ {ARCHIVE}#sha256={DIGEST}"
     assert format_line(tmp_path) == (
-        f"uv tool run --from '{requirement}' --python '>=3.11' {PLAIN}"
+        f"uv tool run --from '{requirement}' --python '>=3.14' {PLAIN}"
     )
 
 
@@ -170,6 +170,7 @@ def test_the_extras_follow_the_scheme(install, tmp_path, text, site, extras):
     (tmp_path / RECORD_FILE).parent.mkdir()
     (tmp_path / RECORD_FILE).write_text(json.dumps({"scheme": text}))
     assert f"diamondc[{extras}] @" in format_line(tmp_path, site)
+    assert ("--python 3.14 " in format_line(tmp_path, site)) == ("privacy" in extras)
     lacks_device = "cuda" not in extras and "tpu" not in extras
     assert ("add `cuda`" in join_line.explain_join_lines(tmp_path)) == lacks_device
 

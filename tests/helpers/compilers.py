@@ -191,7 +191,7 @@ def count_padded_bytes(device: str, padding: int) -> int | None:
     block = jax.checkpoint(lambda x, w: (jnp.tanh(jnp.tanh(x @ w) @ w.T), None))
     gradient = jax.grad(lambda w, x: jax.lax.scan(block, x, w)[0].sum())
     step = jax.jit(lambda w, x, idle: (w - gradient(w, x), idle), donate_argnums=(0, 2))
-    sharding = jax.sharding.SingleDeviceSharding(describe_devices(device, 1)[0])
+    sharding = jax.sharding.make_single_device_sharding(describe_devices(device, 1)[0])
     shapes = (32, 4096, 4096), (8192, 4096), (padding // 2**20, 2**18)
     arrays = [jax.ShapeDtypeStruct(s, jnp.float32, sharding=sharding) for s in shapes]
     try:

@@ -8,7 +8,6 @@ and the counters stay with the link's queues.
 
 import collections
 import contextlib
-import ctypes
 import math
 import os
 import random
@@ -24,8 +23,7 @@ from pathlib import Path
 from benchmarks.common.network.links import Host, NetworkError, bypass_gap, open_gap
 
 NAMESPACES = Path("/run/netns")
-# From Linux's headers; Python 3.11 names none of them.
-CLONE_NEWNET, ETH_P_ALL = 0x40000000, 3
+# From Linux's headers, since Python names none of them.
 SOL_PACKET, PACKET_VNET_HDR, PACKET_IGNORE_OUTGOING = 263, 15, 23
 SO_SNDBUFFORCE, SO_RCVBUFFORCE = 32, 33
 BUFFER_BYTES, LARGEST_FRAME = 64 << 20, 1 << 17
@@ -129,9 +127,11 @@ def _open_sockets(
 ) -> list[socket.socket]:
     """Moves this thread into the switch, and opens both sides of a gap in a link."""
     with (NAMESPACES / host.port[0]).open() as space:
-        if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), CLONE_NEWNET):
-            reason = os.strerror(ctypes.get_errno())
-            raise NetworkError(f"cannot enter {host.port[0]}: {reason}")
+        try:
+            os.setns(space, os.CLONE_NEWNET)
+        except OSError as error:
+            message = f"cannot enter {host.port[0]}: {error.strerror}"
+            raise NetworkError(message) from error
     sockets = []
     for device, listens in zip(devices, (carries_outbound, True), strict=True):
         end = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
@@ -141,7 +141,7 @@ def _open_sockets(
         end.setsockopt(SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)
         for option in (SO_SNDBUFFORCE, SO_RCVBUFFORCE):
             end.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
-        end.bind((device, ETH_P_ALL if listens else 0))
+        end.bind((device, socket.ETH_P_ALL if listens else 0))
         sockets.append(end)
     return sockets
 

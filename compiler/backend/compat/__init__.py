@@ -51,9 +51,6 @@ from diamond.compiler.backend.compat.kernels import (
 from diamond.compiler.backend.compat.kernels import (
     read_cudnn_version as read_cudnn_version,
 )
-from diamond.compiler.backend.compat.lowering import (
-    HAS_SLOW_ROW_PRODUCTS as HAS_SLOW_ROW_PRODUCTS,
-)
 from diamond.compiler.backend.compat.meshes import (
     get_manual_device_kind as get_manual_device_kind,
 )

@@ -16,9 +16,6 @@ from diamond.compiler.backend.processor import is_tuned_for_avx512
 LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": True}
 # With these options, a CPU's code compiles several times faster, and runs slower.
 UNOPTIMIZED: dict[str, Any] = {"xla_backend_optimization_level": 0}
-if jax.__version__.startswith("0.10."):  # Later versions refuse this option.
-    UNOPTIMIZED["xla_cpu_use_fusion_emitters"] = False
-    UNOPTIMIZED["xla_cpu_parallel_codegen_split_count"] = 1
 # Values in a step's arguments from which memory matters more than a few page faults.
 _LARGE_STATE = 2**24
 _level = ContextVar[int | None]("optimization_level", default=None)
@@ -90,7 +87,7 @@ def compile_traced(
         replace: May compute collectives in another way, on CPUs only.
         has_all_replicas: Whether no host outside `mesh` must compute the same update.
     """
-    lowered: jax.stages.Lowered = lower_traced(traced, mesh, replace, has_all_replicas)
+    lowered: jax.stages.Lowered = lower_traced(traced, mesh, replace)
     options = get_compiler_options(mesh)
     # XLA's loops use half of AVX-512's width by default. At the full width `rsqrt`
     # rounds differently, and our choices must not make the hosts' replicas differ.

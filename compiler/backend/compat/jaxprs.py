@@ -1,4 +1,4 @@
-"""Walks and evaluates jaxprs, whose form differs between JAX 0.10 and 0.12."""
+"""Walks and evaluates jaxprs, whose form changes between the versions of JAX."""
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -8,8 +8,7 @@ import jax
 from jax.extend import core
 from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
 
-# JAX 0.12 merges `ClosedJaxpr` into `Jaxpr` and is phasing out the old name.
-JAXPR_TYPES: tuple[type, ...] = (core.Jaxpr, getattr(core, "ClosedJaxpr", core.Jaxpr))
+JAXPR_TYPES: tuple[type, ...] = (core.Jaxpr,)
 
 
 def iter_inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
@@ -38,11 +37,8 @@ def unwrap_jaxpr(jaxpr: Any) -> core.Jaxpr:
 
 
 def replace_equations(jaxpr: Any, equations: Sequence[core.JaxprEqn]) -> Any:
-    """Returns a `Jaxpr` or a `ClosedJaxpr` with other equations."""
-    inner = unwrap_jaxpr(jaxpr)
-    if inner is jaxpr:
-        return jaxpr.replace(eqns=equations)
-    return jaxpr.replace(jaxpr=inner.replace(eqns=equations))
+    """Returns a jaxpr with other equations."""
+    return jaxpr.replace(eqns=equations)
 
 
 def is_var(atom: Any) -> bool:
@@ -127,7 +123,7 @@ def is_marked_call(equation: core.JaxprEqn) -> bool:
 def inline_marked_calls(traced: Any) -> Any:
     """Inlines the calls of `jit(inline=True)` in a result of `jax.make_jaxpr`.
 
-    JAX 0.10 does so while tracing, and 0.12 only while lowering.
+    JAX itself does so only while lowering.
     """
 
     def run(*arguments: jax.Array) -> Sequence[jax.Array]:
@@ -140,8 +136,5 @@ def inline_marked_calls(traced: Any) -> Any:
 
 def count_scan_operands(params: Mapping[str, Any]) -> tuple[int, int]:
     """Returns `(num_consts, num_carry)` from the params of a `scan` equation."""
-    if "ft_in" not in params:
-        return params["num_consts"], params["num_carry"]
-    # JAX 0.12 stores trees of constants, carries and scanned inputs instead of counts.
     consts, carry, _ = params["ft_in"].unpack()
     return len(consts), len(carry)

@@ -1,6 +1,5 @@
 """Calls the fused kernels of attention: Pallas's on TPUs, and cuDNN's on GPUs."""
 
-import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -102,10 +101,9 @@ def call_cudnn_attention(
         "mask_type": masks.PADDING_CAUSAL if segments else masks.CAUSAL,
         "layout": get_private("AttentionLayout").BTNH.value,
         "sliding_window_length": window,
+        "score_mod_name": None,
+        "score_mod_jaxpr": None,
     }
-    lower = get_private("_dot_product_attention_fwd_cuda_lowering")
-    if "score_mod_name" in inspect.signature(lower).parameters:  # JAX 0.12 has these.
-        params |= {"score_mod_name": None, "score_mod_jaxpr": None}
     if not saved:
         forward = get_private("_dot_product_attention_fwd_p")
         return tuple(forward.bind(*operands, **params, is_training=True))

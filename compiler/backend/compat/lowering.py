@@ -1,4 +1,4 @@
-"""Lowers a step with faster convolutions, products and collectives for CPUs.
+"""Lowers a step with faster convolutions and collectives for CPUs.
 
 JAX has no public way to replace a lowering rule for one program. A rule whose private
 names are missing is left out, and JAX's own rule then computes the same more slowly.
@@ -20,11 +20,7 @@ from diamond.compiler.backend.compat.private import (
 )
 from diamond.compiler.backend.convolutions import convolve
 from diamond.compiler.backend.cores import count_cores
-from diamond.compiler.backend.processor import is_tuned_for_avx512
-from diamond.compiler.backend.row_products import find_faster_product
 
-# See `row_products.py`.
-HAS_SLOW_ROW_PRODUCTS = jax.__version_info__ < (0, 11)
 # Maps the kind, the operand's bytes and the mesh axes of an all-gather or a
 # reduce-scatter to a function `(x, dim, is_tiled)` that computes it, or to None for
 # XLA's own.
@@ -37,7 +33,6 @@ def lower_traced(
     traced: jax.stages.Traced,
     mesh: Mesh | AbstractMesh,
     replace: ReplaceCollective | None,
-    has_all_replicas: bool = False,
 ) -> Any:
     """Lowers with rules of Diamond's own, which leave other programs as they are."""
 
@@ -47,21 +42,6 @@ def lower_traced(
         return mesh.size == 1 or get_manual_device_kind() is not None
 
     is_nested = False  # It is true while a convolution's algorithm is lowered.
-
-    def lower_product(context: Any, *operands: Any, **params: Any) -> Any:
-        numbers = params["dimension_numbers"]
-        # The libraries round differently, so hosts that repeat one update must choose
-        # alike. A convolution is no part of an update.
-        has_avx512 = (has_all_replicas or is_nested) and is_tuned_for_avx512()
-        multiply = find_faster_product(context.avals_in, numbers, has_avx512)
-        # A precision such as `highest` changes nothing on a CPU, but an algorithm that
-        # a model names, such as `F64_F64_F64`, would be lost.
-        is_plain = isinstance(params["precision"], tuple | None)
-        is_fp32 = context.avals_out[0].dtype == np.float32
-        if multiply and is_local() and is_plain and is_fp32:
-            return _make_rule(multiply)(context, *operands)
-        lower_own = get_private("_dot_general_lower")
-        return lower_own(context, *operands, **params, platform="cpu")
 
     def lower_convolution(context: Any, *operands: Any, **params: Any) -> Any:
         nonlocal is_nested
@@ -95,11 +75,8 @@ def lower_traced(
     rules: Any = ()
     if replace and not needs_fallback(Fallback.XLA_COLLECTIVES):
         rules += _make_collective_rules(replace)
-    is_cpu = is_on_cpus(mesh)
-    if is_cpu and not needs_fallback(Fallback.XLA_CONVOLUTIONS):
+    if is_on_cpus(mesh) and not needs_fallback(Fallback.XLA_CONVOLUTIONS):
         rules += ((jax.lax.conv_general_dilated_p, lower_convolution),)
-    if is_cpu and HAS_SLOW_ROW_PRODUCTS and not needs_fallback(Fallback.XLA_PRODUCTS):
-        rules += ((jax.lax.dot_general_p, lower_product),)
     if not rules or needs_fallback(Fallback.PLAIN_LOWERING):
         return traced.lower()
     parameters = get_private("LoweringParameters")(override_lowering_rules=rules)

@@ -20,7 +20,6 @@ class Fallback(Enum):
 
     PLAIN_LOWERING = "steps on CPUs use XLA's slower algorithms"
     XLA_CONVOLUTIONS = "convolutions on CPUs are slower"
-    XLA_PRODUCTS = "the gradients of large matrices on CPUs are slower"
     XLA_COLLECTIVES = "gathers and scatters between CPU processes are slower"
     UNFUSED_UPDATE = "optimizers on CPUs are slower"
     UNFUSED_ATTENTION = "attention on GPUs is slower"
@@ -57,7 +56,6 @@ _ROWS = (
     Private(
         "lax.convolution", "_conv_general_dilated_lower", Fallback.XLA_CONVOLUTIONS
     ),
-    Private("lax.lax", "_dot_general_lower", Fallback.XLA_PRODUCTS),
     Private("lax.parallel", "_all_gather_lowering", Fallback.XLA_COLLECTIVES),
     Private("lax.parallel", "_reduce_scatter_lowering", Fallback.XLA_COLLECTIVES),
     Private("lax.parallel", "reduce_scatter_p", Fallback.XLA_COLLECTIVES),
@@ -70,9 +68,6 @@ _ROWS = (
     Private(_CUDNN, "MaskType", Fallback.UNFUSED_ATTENTION),
     Private(_CUDNN, "_dot_product_attention_fwd_p", Fallback.UNFUSED_ATTENTION),
     Private(_CUDNN, "_dot_product_attention_bwd_p", Fallback.UNFUSED_ATTENTION),
-    Private(
-        _CUDNN, "_dot_product_attention_fwd_cuda_lowering", Fallback.UNFUSED_ATTENTION
-    ),
     Private("interpreters.pxla", "batched_device_put", Fallback.COPY_BY_SHARD),
     Private("array", "ArrayImpl._arrays", Fallback.COPY_BY_SHARD),
     Private("xla_bridge", "backends_are_initialized", Fallback.SECOND_TRACE),

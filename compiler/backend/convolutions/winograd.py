@@ -35,7 +35,6 @@ from numpy.typing import NDArray
 from diamond.compiler.backend.convolutions.chunks import fold_chunks, map_chunks, store
 from diamond.compiler.backend.convolutions.patches import Window
 from diamond.compiler.backend.processor import is_tuned_for_avx512
-from diamond.compiler.backend.row_products import transpose_in_memory
 
 # One core multiplies about this many tiles at a time.
 _CHUNK_TILES = 256
@@ -87,9 +86,9 @@ def compute_kernel_gradient(
     def add(total: Array, x: Array, dy: Array) -> Array:
         tiles = _transform(_A, dy, [(0, -size % 4) for size in dy.shape[1:3]])
         inputs = _transform_input(x, window)
-        # With AVX-512, Eigen is slow for such narrow matrices. See `row_products.py`.
+        # With AVX-512, XLA's product over rows is slow for such narrow matrices.
         if is_tuned_for_avx512() and x.shape[-1] < 32:
-            return total + transpose_in_memory(inputs) @ tiles
+            return total + _transpose_in_memory(inputs) @ tiles
         return total + jnp.einsum("tpi,tpo->tio", inputs, tiles)
 
     channels = x.shape[-1], dy.shape[-1]
@@ -151,3 +150,13 @@ def _combine(matrix: NDArray[Any], parts: Sequence[Array], dim: int) -> Array:
     columns = np.expand_dims(matrix.T.astype(parts[0].dtype), [d + 1 for d in others])
     terms = [c * jnp.expand_dims(x, dim) for c, x in zip(columns, parts, strict=True)]
     return store(sum(terms[1:], terms[0]))
+
+
+def _transpose_in_memory(x: Array) -> Array:
+    """Swaps the last two dims in memory, which XLA cannot fold back into a product."""
+    *batch, num_rows, num_columns = x.shape
+    strip_width = 16  # Strips of so many columns stay in the cache.
+    x = store(x)
+    if num_columns % strip_width == 0:
+        x = store(jnp.swapaxes(x.reshape(*batch, num_rows, -1, strip_width), -3, -2))
+    return store(x.mT.reshape(*batch, num_columns, num_rows))

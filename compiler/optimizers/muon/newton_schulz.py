@@ -17,8 +17,6 @@ import functools
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.backend.compat import HAS_SLOW_ROW_PRODUCTS, is_traced_for_cpu
-
 PRECONDITIONINGS = ("frobenius", "spectral", "aol", "schatten")
 # Each step of a run multiplies the rounding error of R by a^2 = 12, and a negative
 # eigenvalue diverges. In fp32, three steps are as exact as single ones, and five not.
@@ -112,12 +110,7 @@ def _precondition(
 
 
 def _compute_gram(x: jax.Array) -> jax.Array:
-    transposed = x.conj().T
-    # XLA would fold the transposition into the product, and give that to its slower
-    # library. The barrier has it transpose the matrix in memory first.
-    if HAS_SLOW_ROW_PRODUCTS and is_traced_for_cpu():
-        transposed = jax.lax.optimization_barrier(transposed)
-    return transposed @ x
+    return x.conj().T @ x
 
 
 def _evaluate_polynomial(gram: jax.Array, coefficients: jax.Array) -> jax.Array:

@@ -68,7 +68,7 @@ class Signature:
 
     Attributes:
         name: The function's name, e.g. `adamw`.
-        parameters: The arguments, in optax's order.
+        parameters: The arguments, in the order in which a scheme may give them.
         module: `optax`, `optax.contrib`, or `diamond` for a schedule defined below.
         doc: Summary for the language reference. Empty for optax's functions.
         function: The user's function under `@diamond.optimizer`, which has no `module`.

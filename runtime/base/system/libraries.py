@@ -15,14 +15,13 @@ from diamond.runtime.failures import SetupError
 
 PACKAGES = ("jax", "jaxlib", "flax", "optax", "orbax")
 # The versions in requirements.lock, which is not installed with the package.
-LOCKED_JAX = "0.10.2" if sys.version_info < (3, 12) else "0.12.1"
 LOCKED_VERSIONS = {
-    "jax": LOCKED_JAX,
-    "jaxlib": LOCKED_JAX,
-    "flax": "0.12.8" if sys.version_info < (3, 12) else "0.12.12",
-    "optax": "0.2.8",
-    "orbax-checkpoint": "0.12.8",
-    "numpy": "2.4.6" if sys.version_info < (3, 12) else "2.5.5",
+    "jax": "0.12.2",
+    "jaxlib": "0.12.2",
+    "flax": "0.12.13",
+    "optax": "0.2.9",
+    "orbax-checkpoint": "0.12.14",
+    "numpy": "2.6.0",
 }
 # An accelerator's plugin must match jaxlib. These extras of jax select the right one.
 JAX_EXTRAS = {

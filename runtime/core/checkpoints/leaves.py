@@ -103,7 +103,7 @@ def to_targets(abstract: Any) -> Arrays:
         A sharded `ShapeDtypeStruct` for each device leaf, and a NumPy array for each
         host leaf. Leaves without a sharding are placed on the first device.
     """
-    first_device = jax.sharding.SingleDeviceSharding(jax.devices()[0])
+    first_device = jax.sharding.make_single_device_sharding(jax.devices()[0])
     targets: Arrays = {}
     for name, leaf in name_leaves(abstract).items():
         target: Any

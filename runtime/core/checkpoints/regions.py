@@ -16,7 +16,7 @@ from typing import Any
 import jax
 import numpy as np
 import tensorstore as ts
-from jax.sharding import SingleDeviceSharding
+from jax.sharding import make_single_device_sharding
 
 from diamond.compiler.step.shared_arrays import mark_shared
 from diamond.runtime.core.checkpoints import frozen
@@ -102,7 +102,9 @@ class RegionReader:
         for device, index in sharding.addressable_devices_indices_map(
             target.shape
         ).items():
-            place = SingleDeviceSharding(device, memory_kind=sharding.memory_kind)
+            place = make_single_device_sharding(
+                device, memory_kind=sharding.memory_kind
+            )
             holders.setdefault(locate(index), []).append(place)
         shards = []
         for region, places in holders.items():

@@ -91,14 +91,16 @@ def test_a_collective_in_a_loop_is_refused_by_the_name_of_the_loop():
         split(loop, jnp.ones(2))
 
 
-def test_an_island_s_products_are_lowered_as_those_of_a_mesh(monkeypatch):
-    seen = []
-    monkeypatch.setattr(compat.lowering, "HAS_SLOW_ROW_PRODUCTS", True)
-    monkeypatch.setattr(
-        compat.lowering, "find_faster_product", lambda *args: seen.append(args)
-    )
-    x = np.eye(2, dtype=np.float32)
-    run = split(lambda x: x.T @ x, x)
+def test_an_island_s_convolutions_are_lowered_as_those_of_a_mesh(monkeypatch):
+    seen, convolve = [], compat.lowering.convolve
+
+    def note_and_convolve(*arguments, **options):
+        seen.append(arguments)
+        return convolve(*arguments, **options)
+
+    monkeypatch.setattr(compat.lowering, "convolve", note_and_convolve)
+    x = np.array([0, 1, 0], np.float32)
+    run = split(lambda x: jnp.convolve(x, x, "same"), x)
     for scale in (1, 3):
         np.testing.assert_array_equal(run([scale * x], 0, None), scale**2 * x)
     # The second call compiled nothing.

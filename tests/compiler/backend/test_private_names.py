@@ -28,7 +28,6 @@ from tests.helpers.lost_names import list_names, lose_name
 LOWERINGS = (
     Fallback.PLAIN_LOWERING,
     Fallback.XLA_CONVOLUTIONS,
-    Fallback.XLA_PRODUCTS,
     Fallback.XLA_COLLECTIVES,
 )
 MODELS = {
@@ -49,9 +48,8 @@ def expect_warning():
 
 @pytest.fixture
 def with_all_rules(monkeypatch):
-    """Turns on the rules for several processes, and those for the oldest JAX."""
+    """Turns on the rules for several processes."""
     monkeypatch.setattr(direct_collectives, "uses_gloo", lambda: True)
-    monkeypatch.setattr(lowering, "HAS_SLOW_ROW_PRODUCTS", True)
 
     # Only this choice of `convolve` needs JAX's own rule, and tiny shapes get others.
     def convolve_by_xla(x, kernel, num_cores, is_local, **params):
@@ -91,7 +89,7 @@ def test_a_step_loses_only_the_rules_that_need_a_name(monkeypatch, name):
         )
     rows = np.array([np.convolve(row, row) for row in x.reshape(3, 3)])
     np.testing.assert_array_equal(compiled(x), 3 * (rows @ rows.T).ravel())
-    is_direct = name in list_names(Fallback.XLA_CONVOLUTIONS, Fallback.XLA_PRODUCTS)
+    is_direct = name in list_names(Fallback.XLA_CONVOLUTIONS)
     assert (" all-to-all(" in compiled.as_text()) == is_direct
 
 

@@ -272,8 +272,6 @@ def match_value(separator: str, quotes: str) -> str:
 
 def repeat(expression: str) -> str:
     """Repeats a regular expression without backtracking, so in linear time."""
-    # The possessive `*+` alone should suffice. But early releases of Python 3.11 then
-    # misplace the end of the match, unless the repeated group is atomic, `(?>...)`.
     return f"(?>{expression})*+"
 
 

@@ -198,7 +198,7 @@ def test_an_unexpected_error_is_a_bug_only_with_supported_versions(
 
 def read_lock():
     lines = (ROOT / "requirements.lock").read_text().splitlines()
-    pins = [Requirement(line) for line in lines if line and not line.startswith("#")]
+    pins = [Requirement(text) for line in lines if (text := line.partition("#")[0])]
     return [(pin, str(pin.specifier).removeprefix("==")) for pin in pins]
 
 
@@ -220,22 +220,12 @@ def test_every_range_has_an_end_and_holds_the_lock():
     assert [name for name, allowed in ranges.items() if "9999" in allowed] == []
     for pin, version in read_lock():
         assert pin.name not in ranges or version in ranges[pin.name], pin
-    # Each of these fails to import beside a version that is allowed.
-    assert "0.12.0" not in ranges["flax"]
-    assert "0.12.2" not in ranges["jax"]
 
 
-@pytest.mark.parametrize("name", ["jax", "jaxlib"])
-@pytest.mark.parametrize(("python", "bound"), [("3.11", ">="), ("3.12", "<=")])
-def test_the_lock_has_the_oldest_and_the_newest_jax(name, python, bound):
+@pytest.mark.parametrize("name", ["jax", "jaxlib", "flax", "optax", "orbax-checkpoint"])
+def test_a_library_on_jax_s_internals_is_allowed_only_as_it_is_locked(name):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    ranges = {x.name: x.specifier for x in map(Requirement, project["dependencies"])}
-    locked = [
-        version
-        for pin, version in read_lock()
-        if pin.name == name and pin.marker.evaluate({"python_version": python})
-    ]
-    assert locked == [each.version for each in ranges[name] if each.operator == bound]
+    assert f"{name}=={libraries.LOCKED_VERSIONS[name]}" in project["dependencies"]
 
 
 def test_the_command_and_the_package_tell_one_version(capsys):
