@@ -12,7 +12,7 @@ identify a part of the scheme by path. A `SourceMap` maps findings back to the t
 import os
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from diamond.dsl.bases import parse_with_bases
 from diamond.dsl.check.checker import check_file
@@ -32,7 +32,7 @@ from diamond.dsl.syntax.source_file import read_source
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.vary import Domain
 
-SchemeAndWarnings: TypeAlias = tuple[Scheme, tuple[Diagnostic, ...]]
+type SchemeAndWarnings = tuple[Scheme, tuple[Diagnostic, ...]]
 OVERRIDE_FLAG = "--set"
 OVERRIDE_ARGUMENT = "overrides"  # of `diamond.load`
 # Warnings about a schedule that outlasts the run, and about a setting without effect.

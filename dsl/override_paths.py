@@ -7,7 +7,6 @@ never report errors. A `Field` is the declaration of a setting or argument.
 """
 
 from collections.abc import Sequence
-from typing import TypeAlias
 
 from diamond.dsl.check.presets import load_preset
 from diamond.dsl.deprecated import rename_argument
@@ -23,7 +22,7 @@ from diamond.dsl.vocabulary.registry import find_argument
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
 from diamond.dsl.vocabulary.training import Train
 
-NamePath: TypeAlias = tuple[tree.Name, ...]
+type NamePath = tuple[tree.Name, ...]
 MAX_PATHS_SHOWN = 3
 
 

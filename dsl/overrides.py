@@ -19,7 +19,7 @@ invalid value gets a diagnostic that points into the override.
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import NoReturn, TypeVar, cast
+from typing import NoReturn, cast
 
 from diamond.dsl.check.messages import describe_value
 from diamond.dsl.deprecated import rename_argument
@@ -56,7 +56,6 @@ from diamond.dsl.vocabulary.queries.site_hardware import COORDINATOR
 from diamond.dsl.vocabulary.registry import find_argument
 from diamond.dsl.vocabulary.scheme import LINK_FIELDS
 
-T = TypeVar("T")
 DOTTED_PATH = re.compile(r"\s*[A-Za-z_]\w*(?:\.[A-Za-z_]\w*)*\s*", re.ASCII)
 STRING_LITERAL = re.compile(r'"[^"]*"')
 # Shells strip quotes, so strings without these characters are accepted unquoted.
@@ -389,7 +388,7 @@ def _set_in_link(
     return replace(link, values=(*unnamed, *named.values()))
 
 
-def _replace_node(nodes: tuple[T, ...], old: T | None, new: T) -> tuple[T, ...]:
+def _replace_node[T](nodes: tuple[T, ...], old: T | None, new: T) -> tuple[T, ...]:
     """Substitutes `new` for `old` (by identity), or appends `new` if `old` is None."""
     if old is None:
         return (*nodes, new)

@@ -10,7 +10,7 @@ hints. Registration is global and lasts until the process exits.
 
 import inspect
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from diamond.dsl.emit import parse_term
 from diamond.dsl.vocabulary.base.constraints import find_name_violation
@@ -32,10 +32,8 @@ from diamond.dsl.vocabulary.plugins import (
 from diamond.dsl.vocabulary.registry import FAMILIES, TermEntry, find_term
 from diamond.dsl.vocabulary.sums import SumsModel
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
-
-def model(function: Function) -> Function:
+def model[Function: Callable[..., Any]](function: Function) -> Function:
     """Registers a model under the lowercased name of `function`.
 
     Args:
@@ -64,7 +62,7 @@ def model(function: Function) -> Function:
     return _register_term(function, PluginSums if is_sums else PluginModel, "model")
 
 
-def loss(function: Function) -> Function:
+def loss[Function: Callable[..., Any]](function: Function) -> Function:
     """Registers a loss under the lowercased name of `function`, and returns `function`.
 
     Args:
@@ -85,7 +83,7 @@ def loss(function: Function) -> Function:
     return _register_term(function, PluginLoss, "loss")
 
 
-def data(function: Function) -> Function:
+def data[Function: Callable[..., Any]](function: Function) -> Function:
     """Registers a data source under the lowercased name of `function`.
 
     With a `partition`, the `batch` that the function passes to `diamond.dataset` is
@@ -109,7 +107,7 @@ def data(function: Function) -> Function:
     return _register_term(function, PluginData, "data")
 
 
-def optimizer(function: Function) -> Function:
+def optimizer[Function: Callable[..., Any]](function: Function) -> Function:
     """Registers a function that returns an optax transformation, as `model` does.
 
     Its parameter `lr` or `learning_rate` receives a number or a schedule.
@@ -136,7 +134,7 @@ def optimizer(function: Function) -> Function:
     return function
 
 
-def codec(function: Function) -> Function:
+def codec[Function: Callable[..., Any]](function: Function) -> Function:
     """Registers a codec, for `compression` in `replicas`, `zero` and `pipeline`.
 
     Diamond cuts the values into blocks, pads them with zeros, and adds error feedback
@@ -163,7 +161,7 @@ def codec(function: Function) -> Function:
     return _register_term(function, PluginCodec, "compression", "pipeline_compression")
 
 
-def rule(function: Function) -> Function:
+def rule[Function: Callable[..., Any]](function: Function) -> Function:
     """Registers a consistency rule under the lowercased name of `function`.
 
     Replicas train by themselves. Every `every` steps, they exchange messages through
@@ -201,7 +199,7 @@ def rule(function: Function) -> Function:
     return _register_term(function, PluginRule, "consistency")
 
 
-def topology(function: Function) -> Function:
+def topology[Function: Callable[..., Any]](function: Function) -> Function:
     """Registers a graph for `gossip(topology = ...)`, under the function's name.
 
     Args:
@@ -227,7 +225,7 @@ def topology(function: Function) -> Function:
     return _register_term(function, PluginTopology, "topology")
 
 
-def _register_term(
+def _register_term[Function: Callable[..., Any]](
     function: Function, base: type[PluginTerm], *families: str
 ) -> Function:
     """Adds a term derived from `function` to `families`, and returns `function`."""

@@ -9,13 +9,11 @@ work with `dataclasses.fields`, `dataclasses.replace` and `match`.
 import dataclasses
 from dataclasses import MISSING, FrozenInstanceError
 from inspect import Parameter, Signature
-from typing import Any, NoReturn, TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import Any, NoReturn, dataclass_transform
 
 
 @dataclass_transform(frozen_default=True)
-def record(cls: type[T]) -> type[T]:
+def record[T](cls: type[T]) -> type[T]:
     """Turns a class into an immutable, hashable dataclass that compares by value.
 
     Defaults, field metadata, `__post_init__` and a custom `__repr__` are supported. For

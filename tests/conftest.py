@@ -206,7 +206,7 @@ STARTED = time.monotonic()
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     """Skips what is not done in time."""
     within = item.config.getoption("--within")
     if within is None:

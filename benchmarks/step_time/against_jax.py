@@ -121,7 +121,7 @@ def measure(names: frozenset[str] = frozenset()) -> Iterator[Row]:
                 yield Row(case.name, way, _measure(case, way))
 
 
-def pair_of(case: Case, way: str) -> tuple["Ours", "Theirs"]:
+def pair_of(case: Case, way: str) -> tuple[Ours, Theirs]:
     """Returns the two runs, from the same weights over the same batches."""
     data = diamond.open_data(case.scheme, "examples")
     program = diamond.compile(case.scheme, root="examples")

@@ -96,7 +96,7 @@ class StartedCall(NamedTuple):
     num_batches: int
     finish: Callable[[CommunicateFn | None], Tree]
 
-    def map(self, function: Callable[..., Tree]) -> "StartedCall":
+    def map(self, function: Callable[..., Tree]) -> StartedCall:
         """Returns the call whose outputs are `function(*outputs)`."""
         finish = self.finish
         return self._replace(
@@ -214,7 +214,9 @@ class SplitJaxpr:
 
     def start(self, args: Tree, rank: int) -> StartedCall:
         """Runs the part of a call that precedes its collectives, if it has any."""
-        env = self._constants | dict.fromkeys(self._rank_vars, np.int32(rank))
+        env: dict[Any, Any] = self._constants | dict.fromkeys(
+            self._rank_vars, np.int32(rank)
+        )
         env.update(zip(self._in_specs, jax.tree.leaves(args), strict=True))
         outputs = [UNKNOWN] * len(self._is_early)
         operands: Sequence[jax.Array] = ()

@@ -70,7 +70,7 @@ def _follow_topology(
             grid = mesh_utils.create_device_mesh(
                 block, devices, allow_split_physical_axes=may_split
             )
-        except (AssertionError, NotImplementedError):
+        except AssertionError, NotImplementedError:
             continue
         return list(grid.flat)
     return devices  # Part of a slice, which is no cuboid. Any order is correct.

@@ -14,7 +14,6 @@ References: C. Wellons, Prospecting for Hash Functions, 2018 ("lowbias32").
 
 import math
 from enum import IntEnum
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
@@ -23,7 +22,6 @@ import numpy as np
 # 2^32 divided by the golden ratio. Multiplying by it scatters consecutive positions.
 _GOLDEN_RATIO = 0x9E3779B9
 _MODULUS = 2**32
-_Words = TypeVar("_Words", jax.Array, np.ndarray)
 
 
 class Stream(IntEnum):
@@ -132,7 +130,7 @@ def _to_uint32(number: int | jax.Array) -> jax.Array:
     return jnp.asarray(number).astype(jnp.uint32)
 
 
-def _hash_words(words: _Words) -> _Words:
+def _hash_words[Words: (jax.Array, np.ndarray)](words: Words) -> Words:
     """Applies the lowbias32 hash elementwise to a JAX or NumPy `uint32` array."""
     words = (words ^ (words >> 16)) * np.uint32(0x7FEB352D)
     words = (words ^ (words >> 15)) * np.uint32(0x846CA68B)

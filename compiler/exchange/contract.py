@@ -82,7 +82,7 @@ class Codec(NamedTuple):
     is_random: bool = False
     skip_reason: Callable[[Shape], str | None] = lambda shape: None
     round_trip: Callable[[jax.Array], jax.Array] | None = None
-    with_counts: Callable[[jax.Array], "Codec"] | None = None
+    with_counts: Callable[[jax.Array], Codec] | None = None
 
 
 class Compressor(NamedTuple):

@@ -28,7 +28,7 @@ def read_matrix(term: PluginTopology, size: int) -> Matrix:
         raise _make_error(term, problem) from error
     try:
         matrix = np.asarray(result).astype(float, casting="same_kind")
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _make_error(
             term,
             f"returns a `{type(result).__name__}` that is no matrix: return a NumPy "

@@ -64,7 +64,7 @@ class PeerCall(NamedTuple):
     arrays: Leaves
     tensors: tuple[TensorSpec, ...]
 
-    def has_leaves_of(self, other: "PeerCall") -> bool:
+    def has_leaves_of(self, other: PeerCall) -> bool:
         """Returns whether both calls got the very same arrays."""
         is_same = map(operator.is_, self.given, other.given)
         return len(self.given) == len(other.given) and all(is_same)

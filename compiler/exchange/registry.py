@@ -12,7 +12,7 @@ To add an algorithm, write its module and add one row here; see
 from collections.abc import Callable, Sequence
 from dataclasses import fields, replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from diamond.compiler.backend.random_bits import Stream
 from diamond.compiler.exchange.centralization.adasum import adasum
@@ -101,9 +101,6 @@ from diamond.dsl.vocabulary.queries.traits import (
 )
 from diamond.dsl.vocabulary.registry import check_implementations
 from diamond.dsl.vocabulary.scheme import Centralization, Compression, Consistency
-
-T = TypeVar("T")
-Encoder = TypeVar("Encoder", Codec, Compressor)
 
 
 def _make_allreduce(
@@ -430,7 +427,9 @@ def make_compressor(
     return exempt_leaves(compressor, reasons, len(context.tensors))
 
 
-def _exempt_vectors(codec: Encoder, config: object) -> Encoder:
+def _exempt_vectors[Encoder: (Codec, Compressor)](
+    codec: Encoder, config: object
+) -> Encoder:
     """Makes a codec or compressor skip vectors, unless it `encodes_vectors`."""
     if isinstance(config, VECTOR_CODECS):
         return codec
@@ -500,7 +499,7 @@ def find_exempt_leaves(
     )
 
 
-def _look_up(table: dict[type, T], config: object) -> T:
+def _look_up[T](table: dict[type, T], config: object) -> T:
     """Returns a table's factory for `config`, or raises a ValueError if it has none."""
     if get_term_kind(config) not in table:
         supported = ", ".join(cls.__name__ for cls in table)

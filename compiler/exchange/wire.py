@@ -10,7 +10,7 @@ later compiled.
 import zlib
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -24,7 +24,6 @@ from diamond.compiler.plan import CollectiveKind, Message, Pairs
 
 # (name, size) of each mesh axis that encloses a given axis, outermost first.
 OuterAxes = tuple[tuple[str, int], ...]
-ArrayT = TypeVar("ArrayT", jax.Array, jax.ShapeDtypeStruct)
 
 _HLO_DTYPES = {
     "float64": "f64",
@@ -204,7 +203,9 @@ class MessageRecorder:
     def wire(self, axis: str, size: int, outer_axes: OuterAxes = ()) -> Wire:
         """Returns a recording wire. An axis of size 1 produces no messages."""
 
-        def record(kind: CollectiveKind, array: ArrayT, pairs: Pairs = ()) -> ArrayT:
+        def record[ArrayT: (jax.Array, jax.ShapeDtypeStruct)](
+            kind: CollectiveKind, array: ArrayT, pairs: Pairs = ()
+        ) -> ArrayT:
             if size > 1:
                 dtype = to_hlo_dtype(array.dtype)
                 message = Message(kind, dtype, int(array.size), pairs=pairs, axis=axis)

@@ -181,7 +181,7 @@ class ZeroGroup:
             gradients = group.sum_unsharded(gradients, skips)
         return gradients
 
-    def select(self, indices: Sequence[int]) -> "ZeroGroup":
+    def select(self, indices: Sequence[int]) -> ZeroGroup:
         """Returns the group for a tree of only the given leaves."""
         positions = {index: position for position, index in enumerate(indices)}
         buckets = ([positions[i] for i in b if i in positions] for b in self.buckets)

@@ -140,4 +140,4 @@ def _drop_warmup(codec: Compression) -> Compression:
 
 def _find_phase(phases: tuple[Phase[Any], ...], step: int) -> Phase[Any]:
     """Returns the phase that is active at `step`."""
-    return next(phase for phase in reversed(phases) if phase.start <= step)
+    return [phase for phase in phases if phase.start <= step][-1]

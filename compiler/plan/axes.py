@@ -11,12 +11,9 @@ import math
 import string
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.parallelism import DataParallel
-
-StrategyT = TypeVar("StrategyT", bound=vocabulary.Strategy)
 
 # Logical name of the leading dim of parameters that are stacked across layers.
 LAYERS = "layers"
@@ -92,7 +89,7 @@ class MeshAxis:
         return isinstance(self.strategy, vocabulary.Sequence)
 
 
-def iter_strategy_axes(
+def iter_strategy_axes[StrategyT: vocabulary.Strategy](
     axes: Sequence[MeshAxis], strategy: type[StrategyT]
 ) -> Iterator[tuple[MeshAxis, StrategyT]]:
     """Yields the mesh axis of a strategy with its settings, unless it has size 1."""

@@ -22,7 +22,7 @@ import hashlib
 import re
 from collections.abc import Callable, Sequence
 from fractions import Fraction
-from typing import Any, TypeVar
+from typing import Any
 
 from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.plan import DueExchanges
@@ -34,7 +34,6 @@ FINDING_SCALES = "finding_scales"
 # These mark an all-to-all that stands for an all-gather or for a reduce-scatter: see
 # `exchange/direct_collectives.py`.
 DIRECT_GATHER, DIRECT_SCATTER = "direct_gather", "direct_scatter"
-StepFn = TypeVar("StepFn", bound=Callable[..., Any])
 _BRANCH_PREFIX = "turns:"
 _STAGES_PREFIX = "stages:"
 _PART_PREFIX = "part:"
@@ -165,7 +164,9 @@ def list_branch_scopes(name_stack: str) -> list[tuple[str, str]]:
     return list(dict.fromkeys((found[1] or "", found[0]) for found in matches))
 
 
-def name_program(step_fn: StepFn, plan: Plan, due: DueExchanges) -> StepFn:
+def name_program[StepFn: Callable[..., Any]](
+    step_fn: StepFn, plan: Plan, due: DueExchanges
+) -> StepFn:
     """Names a step function, and hence its XLA module, after the scopes it contains.
 
     JAX's compilation cache ignores metadata, so it could return an otherwise identical

@@ -143,7 +143,7 @@ class Executables:
     def check_steps(self) -> None:
         """Raises `ValueError` before training if a step could not be compiled later."""
 
-    def without_stacks(self) -> "Executables":
+    def without_stacks(self) -> Executables:
         """Returns executables of the same program, whose states have only arrays."""
         if not self.stacker.places:
             return self

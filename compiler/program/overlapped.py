@@ -14,7 +14,7 @@ The rest of a queued rule's state is on the twins too, because that rule runs th
 
 from collections.abc import Callable, Sequence
 from functools import cache, cached_property
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import numpy as np
@@ -31,8 +31,6 @@ from diamond.compiler.program.split_step import Means, SplitStep, select_overlap
 from diamond.compiler.step.member_step import select_exchanges
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import Batch, BatchShapes, Metrics, Task
-
-_State = TypeVar("_State", State, StateArrays)
 
 
 class _TwinState(NamedTuple):
@@ -170,7 +168,7 @@ class OverlappedExecutables(Executables):
         if not bound.rule.is_queued:
             return mixer_state, None
         # The oldest entry has been applied, so it need not be copied.
-        queue = [], *place(state.queues[key][1:], self._twin_mesh)
+        queue: tuple[Any, ...] = [], *place(state.queues[key][1:], self._twin_mesh)
         return mixer_state, self._pending_means[key].attach(queue, state.rules[key])
 
     def _detach_twin_state(self, arrays: StateArrays) -> tuple[StateArrays, _TwinState]:
@@ -191,12 +189,12 @@ class OverlappedExecutables(Executables):
         names = self._step.select_applied(due)
         return {name: state.queues[exchanges[name].rule_key][0] for name in names}
 
-    def _move_state(
+    def _move_state[StateT: (State, StateArrays)](
         self,
-        state: _State,
+        state: StateT,
         target: Mesh,
         place: Callable[[Tree, Mesh], Tree] | None = None,
-    ) -> _State:
+    ) -> StateT:
         """Returns the state with what the twins keep on `target`, by default copied."""
         place = place or self._transfer
         mixers = place({k: state.mixers[k] for k in self._step.mixer_specs}, target)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, wraps
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import jax
 import numpy as np
@@ -82,10 +82,7 @@ from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 MAX_STEPS_IN_FLIGHT = 2
 
 
-_Method = TypeVar("_Method", bound=Callable[..., Any])
-
-
-def _in_own_precision(method: _Method) -> _Method:
+def _in_own_precision[Method: Callable[..., Any]](method: Method) -> Method:
     """Gives a method the scheme's precision of products, and 64-bit types for fp64.
 
     `diamond.run` restores JAX's settings, but its result still offers the program.
@@ -93,13 +90,13 @@ def _in_own_precision(method: _Method) -> _Method:
     """
 
     @wraps(method)
-    def call(self: "Program", *args: Any, **kwargs: Any) -> Any:
+    def call(self: Program, *args: Any, **kwargs: Any) -> Any:
         platform, precision = self.executables.platform, self.plan.precision
         types = jax.enable_x64(True) if precision == "fp64" else nullcontext()
         with types, use_fp32_products(platform, precision), suspend_user_mesh():
             return method(self, *args, **kwargs)
 
-    return cast(_Method, call)
+    return cast(Method, call)
 
 
 class ShardedBatch(dict[str, Any]):
@@ -256,7 +253,10 @@ class Program:
     def _repeat_rows(self, array: Any) -> np.ndarray:
         """Gathers `row_indices` from a global batch or from this process's rows."""
         offset = 0 if len(array) == self.plan.batch else self.rows.start
-        return np.take(np.asarray(array), self.executables.row_indices - offset, axis=0)
+        rows: np.ndarray = np.take(
+            np.asarray(array), self.executables.row_indices - offset, axis=0
+        )
+        return rows
 
     @cached_property
     def rows(self) -> slice:

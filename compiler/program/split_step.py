@@ -198,7 +198,10 @@ class SplitStep(NamedTuple):
             contributions = {n: local.mixers[self.exchanges[n].mixer_key] for n in sent}
             local = local._replace(mixers=self._drop_twin_mixers(local.mixers))
             arrays = context.frozen.omit(context.add_replica_dims(local))
-            return arrays, *add_dims((norms, contributions), len(self.device_spec))
+            norms, contributions = add_dims(
+                (norms, contributions), len(self.device_spec)
+            )
+            return arrays, norms, contributions
 
         mean_specs = {n: self._get_mean_spec(n) for n in self.select_applied(due)}
         in_specs = (self._state_specs, *specs, mean_specs)

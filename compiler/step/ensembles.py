@@ -64,7 +64,8 @@ def make_measure(
     def map_members(function: Callable[..., Any], dim: int = 0) -> Callable[..., Any]:
         function = adapt(function)
         if not is_by_device:
-            return jax.vmap(function, (0, None), dim)
+            mapped: Callable[..., Any] = jax.vmap(function, (0, None), dim)
+            return mapped
         return lambda *args: jax.lax.all_gather(function(*args), axis.name, axis=dim)
 
     if not isinstance(axis.strategy, vocabulary.Ensemble):

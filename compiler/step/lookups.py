@@ -83,7 +83,7 @@ def find_lookups(task: Task, paths: Sequence[str], batch: Batch) -> list[jax.Arr
     return _record_lookups(_get_loss(task), paths, zeros, zeros, batch)[1]
 
 
-def make_router(plan: Plan, task: Task) -> "Router | NoRouter":
+def make_router(plan: Plan, task: Task) -> Router | NoRouter:
     """Returns what finds, on the host, the rows of tables that a batch looks up."""
     return Router(plan, task) if plan.tables else NoRouter()
 

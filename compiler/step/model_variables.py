@@ -24,7 +24,7 @@ training by reducing internal covariate shift", arXiv 1502.03167, 2015.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -48,7 +48,6 @@ from diamond.compiler.step.task import (
 STATISTICS_SCOPE = "statistics"
 VARIABLES_SCOPE = "variables"
 Variables = Any
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def get_variables_init(task: Task) -> Callable[[jax.Array], Variables]:
@@ -67,7 +66,7 @@ def find_pooled_axes(task: Task, axes: Sequence[MeshAxis]) -> tuple[str, ...]:
     return tuple(a.name for a in find_tight_axes(axes) if _is_pooled(task.variables, a))
 
 
-def with_statistics_scope(function: F, axes: Sequence[str]) -> F:
+def with_statistics_scope[F: Callable[..., Any]](function: F, axes: Sequence[str]) -> F:
     """Runs `function` in the named scope that labels batch-statistics collectives."""
     name = ".".join([*axes, STATISTICS_SCOPE])
     return jax.named_scope(SCOPE + name)(function)

@@ -6,18 +6,16 @@ may donate the parameters that they are given.
 """
 
 import weakref
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
-
-T = TypeVar("T")
 
 # By `id`, since an array is not hashable.
 _SHARED = weakref.WeakValueDictionary[int, jax.Array]()
 
 
-def mark_shared(tree: T) -> T:
+def mark_shared[T](tree: T) -> T:
     """Returns `tree`, whose arrays `copy_shared` will copy from now on."""
     for leaf in jax.tree.leaves(tree):
         if isinstance(leaf, jax.Array) and id(leaf) not in _SHARED:

@@ -61,7 +61,7 @@ class StackedLeaf:
         """How the devices share the row."""
         return self.stack.row_sharding
 
-    def block_until_ready(self) -> "StackedLeaf":
+    def block_until_ready(self) -> StackedLeaf:
         """Waits for the stack. `jax.block_until_ready` calls this."""
         self.stack.array.block_until_ready()
         return self

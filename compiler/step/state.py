@@ -69,7 +69,7 @@ class State(NamedTuple):
     average: Tree = None
 
     @property
-    def arrays(self) -> "StateArrays":
+    def arrays(self) -> StateArrays:
         """The fields that a compiled step takes and returns."""
         on_host = PERIOD_KEY, CLIENTS_KEY
         rules = {key: x for key, x in self.rules.items() if key not in on_host}

@@ -11,7 +11,7 @@ import contextlib
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -43,7 +43,6 @@ FACTOR_KEY = "diamond.factor"
 # These metrics have one value per device. Their means over the devices are the means
 # over the replicas of |g|^2 before clipping, and of whether the step was skipped.
 SQUARED_NORM, SKIPPED = "squared_grad_norm", "skipped_steps"
-T = TypeVar("T")
 # The current implementation of `gather_batch`. A context variable lets the compiler
 # swap it during tracing without changing the signature of the user's loss.
 _gather: ContextVar[Callable[[jax.Array], jax.Array]] = ContextVar(
@@ -57,7 +56,7 @@ _gathered_parts: ContextVar[tuple[int, tuple[str, ...]]] = ContextVar(
 _measured_axes: ContextVar[ModelAxes] = ContextVar("measured_axes", default=UNSHARDED)
 
 
-def gather_batch(outputs: T) -> T:
+def gather_batch[T](outputs: T) -> T:
     """Gathers model outputs over the global batch, e.g. for a contrastive loss.
 
     A loss normally sees only one device's shard of the batch. The gather is
@@ -416,7 +415,7 @@ class Task(NamedTuple):
         """Whether an evaluation depends on how the examples are cut into batches."""
         return bool(self.measured_batch)
 
-    def with_optimizer(self, optimizer: optax.GradientTransformation) -> "Task":
+    def with_optimizer(self, optimizer: optax.GradientTransformation) -> Task:
         """Returns the task with one optimizer for whole parameters and for shards."""
         traits = self.optimizer_traits._replace(for_shards=None)
         return self._replace(optimizer=optimizer, optimizer_traits=traits)
@@ -456,7 +455,7 @@ def trace_init(init: Callable[[jax.Array], Params]) -> Params:
     return jax.tree.map(lambda x: x, known[is_wide])  # The caller may change its copy.
 
 
-def declare_shapes(init: T, shapes: Params) -> T:
+def declare_shapes[T](init: T, shapes: Params) -> T:
     """Tells `trace_init` the result of an initializer, and returns that initializer."""
     if jax.sharding.get_abstract_mesh().empty:  # Otherwise their shardings name it.
         _init_shapes[init] = {jax.config.read("jax_enable_x64"): shapes}

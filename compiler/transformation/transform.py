@@ -66,7 +66,7 @@ class TransformationWithView(optax.GradientTransformationExtraArgs):  # type: ig
         init: optax.TransformInitFn,
         update: optax.TransformUpdateExtraArgsFn,
         view: Callable[[Tree, ExchangeState], Tree],
-    ) -> "TransformationWithView":
+    ) -> TransformationWithView:
         """Creates the usual `(init, update)` pair and attaches `view` to it."""
         transformation: TransformationWithView = super().__new__(cls, init, update)
         # `view` is not a third tuple field, since optax unpacks transformations in two.

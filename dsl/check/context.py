@@ -64,7 +64,7 @@ class Target:
     def __str__(self) -> str:
         return self.description or f"`{self.name}` of `{self.owner}`"
 
-    def child(self, key: str, description: str | None = None) -> "Target":
+    def child(self, key: str, description: str | None = None) -> Target:
         """Returns the target of a list item or schedule phase within this value."""
         description = description or self.description
         return Target(self.owner, self.name, (*self.path, key), description)

@@ -17,7 +17,7 @@ class Span:
     start: int
     stop: int
 
-    def to(self, other: "Span") -> "Span":
+    def to(self, other: Span) -> Span:
         """Returns the span from the start of `self` to the end of `other`."""
         return Span(self.start, other.stop)
 
@@ -25,7 +25,7 @@ class Span:
         """Whether the character at `offset` is inside the span."""
         return self.start <= offset < self.stop
 
-    def overlaps(self, other: "Span") -> bool:
+    def overlaps(self, other: Span) -> bool:
         """Whether each span starts before the other one ends."""
         return self.start < other.stop and other.start < self.stop
 
@@ -47,7 +47,7 @@ class Source:
 
     name: str
     text: str
-    read_base: "Callable[[str], Source] | None" = field(
+    read_base: Callable[[str], Source] | None = field(
         default=None, repr=False, compare=False
     )
     _line_starts: tuple[int, ...] = field(init=False, repr=False, compare=False)

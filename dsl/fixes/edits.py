@@ -15,7 +15,7 @@ class Edit:
     span: Span
     text: str
 
-    def touches(self, other: "Edit") -> bool:
+    def touches(self, other: Edit) -> bool:
         """Whether two edits overlap or meet, so that their order could matter."""
         return self.span.start <= other.span.stop and other.span.start <= self.span.stop
 

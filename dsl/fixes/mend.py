@@ -8,7 +8,6 @@ left, further rounds go on with likely guesses, only to see the errors behind th
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 
 from diamond.dsl.bases import parse_with_bases
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
@@ -21,7 +20,7 @@ from diamond.dsl.source_map import SourceMap
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse
 
-Diagnose: TypeAlias = Callable[[Source], Sequence[Diagnostic]]
+type Diagnose = Callable[[Source], Sequence[Diagnostic]]
 # After these errors the lexer has repaired the token, and the tree lacks nothing.
 REPAIRED_CODES = ("D006", "D007", "D009")
 TOO_MANY_CODE = "D017"

@@ -8,7 +8,7 @@ paths to spans and the finding to a `Diagnostic`.
 
 import difflib
 from collections.abc import Container, Iterable, Sequence
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT, Diagnostic, Label, SchemeError
 from diamond.dsl.diagnostics.source import Span
@@ -19,11 +19,11 @@ from diamond.dsl.vocabulary.scheme import Axis
 
 # Keys from the root of a scheme to a setting, e.g.
 # `("replicas", "site", "consistency")`.
-SchemePath: TypeAlias = tuple[str, ...]
+type SchemePath = tuple[str, ...]
 # A secondary location of a finding, with the caption to show there.
-PathLabel: TypeAlias = tuple[SchemePath, str]
+type PathLabel = tuple[SchemePath, str]
 # A finding's code, and all the places that it points at.
-FindingKey: TypeAlias = tuple[str, tuple[SchemePath, ...]]
+type FindingKey = tuple[str, tuple[SchemePath, ...]]
 RUN_LENGTH_LABEL: PathLabel = (("train", "steps"), "the run's length")
 # The clauses of a `replicas` block.
 CLAUSES = ("centralization", "consistency", "compression")
@@ -74,7 +74,7 @@ class Finding:
     fixes: tuple[Fix, ...] = ()
 
     @staticmethod
-    def at(path: SchemePath, problem: Diagnostic) -> "Finding":
+    def at(path: SchemePath, problem: Diagnostic) -> Finding:
         """Places a diagnostic about a single value, which has no location yet."""
         return Finding(
             code=problem.code,
@@ -131,7 +131,7 @@ class LegalityError(SchemeError):
             for finding in self.findings
         )
 
-    def __reduce__(self) -> tuple[type["LegalityError"], tuple[tuple[Finding, ...]]]:
+    def __reduce__(self) -> tuple[type[LegalityError], tuple[tuple[Finding, ...]]]:
         # Unpickling must call the constructor with findings, not with `self.args`.
         return LegalityError, (self.findings,)
 

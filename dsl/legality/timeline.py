@@ -24,7 +24,6 @@ from diamond.dsl.vocabulary.parallelism import Zero
 from diamond.dsl.vocabulary.phases import Scheduled, list_phases
 from diamond.dsl.vocabulary.plugins import PluginCodec, PluginTopology
 from diamond.dsl.vocabulary.queries.roles import (
-    TermT,
     find_zero_codec_axis,
     is_shared_axis,
     iter_strategies,
@@ -174,7 +173,7 @@ def list_block_phases(replicas: Replicas) -> list[ClausePhase]:
     return [phase for name in CLAUSES for phase in list_clause_phases(replicas, name)]
 
 
-def iter_phases(
+def iter_phases[TermT](
     scheme: Scheme, *classes: type[TermT]
 ) -> Iterator[tuple[ClausePhase, TermT]]:
     """Yields `(phase, term)` for every term that is an instance of `classes`.
@@ -269,7 +268,7 @@ def locate_strategy(scheme: Scheme, axis: str, strategy: object) -> SchemePath:
     return ("parallelism", axis, "zero") if is_second else ("parallelism", axis)
 
 
-def iter_strategies_once(
+def iter_strategies_once[TermT](
     scheme: Scheme, *classes: type[TermT]
 ) -> Iterator[tuple[Axis, TermT, SchemePath]]:
     """Like `iter_strategies`, but adds the path, and yields `zero` for one axis only.

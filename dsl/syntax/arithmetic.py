@@ -12,7 +12,7 @@ import sys
 from dataclasses import replace
 from fractions import Fraction
 from itertools import islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, Label, SchemeError
 from diamond.dsl.diagnostics.source import Span
@@ -26,7 +26,6 @@ from diamond.dsl.vocabulary.base import units
 from diamond.dsl.vocabulary.base.constraints import MAX_INT64
 from diamond.dsl.vocabulary.hardware import find_currency
 
-NodeT = TypeVar("NodeT", bound=tree.Node)
 # Repeated squaring doubles the digits of a fraction, even if its value stays near 1.
 MAX_BITS = 4096
 # Comparing an unknown name with all constants of a huge file would take minutes.
@@ -75,7 +74,7 @@ class Calculator:
         self._values: dict[str, tree.Value] = {}
         self._results: dict[Span, _Measure] = {}
 
-    def compute(self, node: NodeT) -> NodeT:
+    def compute[NodeT: tree.Node](self, node: NodeT) -> NodeT:
         """Returns a node in which each expression has become a `tree.Result`.
 
         Example:

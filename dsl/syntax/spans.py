@@ -7,20 +7,17 @@ the tree of a file. Their spans must be adjusted for errors to point at the righ
 import dataclasses
 from collections.abc import Callable
 from types import UnionType
-from typing import TypeVar, cast
+from typing import cast
 
 from diamond.dsl.diagnostics.source import Span
 
-T = TypeVar("T")
-Part = TypeVar("Part")
 
-
-def replace_spans(node: T, span: Span) -> T:
+def replace_spans[T](node: T, span: Span) -> T:
     """Returns a copy of `node` with every nested span replaced by `span`."""
     return map_nodes(node, Span, lambda _: span)
 
 
-def shift_spans(node: T, offset: int) -> T:
+def shift_spans[T](node: T, offset: int) -> T:
     """Adds `offset` to every span in a node or diagnostic, clamping at zero."""
 
     def shift(span: Span) -> Span:
@@ -29,7 +26,7 @@ def shift_spans(node: T, offset: int) -> T:
     return map_nodes(node, Span, shift)
 
 
-def map_nodes(
+def map_nodes[T, Part](
     node: T, cls: type[Part] | UnionType, function: Callable[[Part], object]
 ) -> T:
     """Applies `function` to each instance of `cls` in nested tuples and records."""

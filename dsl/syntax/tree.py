@@ -17,7 +17,6 @@ Renaming a class or a field affects the JSON of `diamondc compile --emit ast`.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.records import record
@@ -66,7 +65,7 @@ class Result(Number):
 class Arithmetic:
     """A sum or a product, `a + b - c`, with an operator between each two operands."""
 
-    operands: tuple["Value", ...]
+    operands: tuple[Value, ...]
     operators: tuple[str, ...]
     span: Span = NO_SPAN
 
@@ -75,7 +74,7 @@ class Arithmetic:
 class Negation:
     """`-name` or `-(...)`. The sign of a literal is part of its `Number`."""
 
-    operand: "Value"
+    operand: Value
     span: Span = NO_SPAN
 
 
@@ -83,7 +82,7 @@ class Negation:
 class Group:
     """Arithmetic in parentheses, which a unit may follow: `(n + 2) steps`."""
 
-    inner: "Value"
+    inner: Value
     unit: str | None
     span: Span = NO_SPAN
 
@@ -119,7 +118,7 @@ class Setting:
     """`name = value`: a setting of a block, or an argument of a call."""
 
     name: Name
-    value: "Value"
+    value: Value
     span: Span = NO_SPAN
 
 
@@ -136,7 +135,7 @@ class Call:
 class List:
     """Values in brackets, `["*norm*", "head/*"]`."""
 
-    items: tuple["Value", ...]
+    items: tuple[Value, ...]
     span: Span = NO_SPAN
 
 
@@ -156,7 +155,7 @@ Length = Number | Name | NameWithUnit | Expression
 class Schedule:
     """`X for N steps, then Y` as `(value, length)` pairs. The last length is None."""
 
-    phases: tuple[tuple["Value", Length | None], ...]
+    phases: tuple[tuple[Value, Length | None], ...]
     span: Span = NO_SPAN
 
 
@@ -164,8 +163,8 @@ class Schedule:
 class Range:
     """`low .. high`, with an optional `log`: the numbers that `vary` may choose."""
 
-    low: "Value"
-    high: "Value"
+    low: Value
+    high: Value
     is_log: bool
     span: Span = NO_SPAN
 
@@ -242,7 +241,6 @@ class ShardRule:
 
 
 Statement = Setting | Include | LinkSetting | StrategySetting | ShardRule
-StatementT = TypeVar("StatementT", bound=Statement)
 
 
 @record
@@ -267,7 +265,7 @@ class Block:
         """The words that identify the block: `("mesh",)` or `("replicas", "site")`."""
         return (self.word.text, self.over.text) if self.over else (self.word.text,)
 
-    def select(self, cls: type[StatementT]) -> list[StatementT]:
+    def select[StatementT: Statement](self, cls: type[StatementT]) -> list[StatementT]:
         """Returns the statements of one type, in source order."""
         return [node for node in self.statements if isinstance(node, cls)]
 

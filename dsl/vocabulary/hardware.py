@@ -10,12 +10,10 @@ In Python, times are in seconds.
 """
 
 import re
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
-
-T = TypeVar("T")
 
 
 class Chip(NamedTuple):
@@ -225,7 +223,7 @@ def pick_device(setting: Device | tuple[Device, ...] | None) -> Device | None:
     return min(named, key=lambda each: find_accelerator(each).gib, default=None)
 
 
-def as_tuple(value: T | tuple[T, ...]) -> tuple[T, ...]:
+def as_tuple[T](value: T | tuple[T, ...]) -> tuple[T, ...]:
     """Returns the values of a setting that takes one for all sites, or a list."""
     return value if isinstance(value, tuple) else (value,)
 

@@ -12,11 +12,8 @@ import math
 from collections.abc import Sequence
 from fractions import Fraction
 from itertools import accumulate
-from typing import Generic, TypeVar
 
 from diamond.dsl.records import record
-
-T = TypeVar("T")
 
 
 @record
@@ -69,7 +66,7 @@ class Epochs(DataLength):
 
     _amount: float
 
-    def __new__(cls, amount: float = 0) -> "Epochs":
+    def __new__(cls, amount: float = 0) -> Epochs:
         """Rounds the integer up, so that any positive amount is a valid length."""
         epochs = super().__new__(cls, math.ceil(float(amount)))
         epochs._amount = int(amount) if float(amount).is_integer() else float(amount)
@@ -130,7 +127,7 @@ class Percent:
 
 
 @record
-class Scheduled(Generic[T]):
+class Scheduled[T]:
     """A piecewise-constant setting: `X for N steps, then Y`.
 
     Attributes:
@@ -158,7 +155,7 @@ class Scheduled(Generic[T]):
 
 
 @record
-class Phase(Generic[T]):
+class Phase[T]:
     """One phase of a setting, in absolute steps.
 
     Attributes:
@@ -172,7 +169,7 @@ class Phase(Generic[T]):
     stop: int | None
 
 
-def list_phases(value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
+def list_phases[T](value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
     """Returns a setting's phases in absolute steps. A constant has a single phase.
 
     Example:
@@ -187,7 +184,7 @@ def list_phases(value: T | Scheduled[T]) -> tuple[Phase[T], ...]:
     return tuple(map(Phase, values, starts, stops))
 
 
-def join_phases(values: Sequence[T | Scheduled[T]]) -> list[Phase[list[T]]]:
+def join_phases[T](values: Sequence[T | Scheduled[T]]) -> list[Phase[list[T]]]:
     """Returns the ranges of steps in which none of several settings changes.
 
     Example:

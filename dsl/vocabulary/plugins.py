@@ -133,7 +133,7 @@ class PluginCodec(PluginTerm, Compression):
     feedback: bool = feedback_arg()
     exclude: tuple[str, ...] = exclude_arg()
 
-    def fit_to_token(self, width: int) -> "PluginCodec":
+    def fit_to_token(self, width: int) -> PluginCodec:
         """Lowers `block` to a token's width, if the function is told its block."""
         if "block" not in self.arguments():
             return self

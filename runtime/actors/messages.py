@@ -192,7 +192,7 @@ def to_typed(message: Message, kinds: Mapping[str, type[Message]]) -> Message:
             return hint(*(read(x.name, x.type) for x in fields(hint)))  # type: ignore[operator]
         try:
             return from_json(message.values[key], hint)
-        except (KeyError, TypeError):
+        except KeyError, TypeError:
             raise FieldError(message.kind, key) from None
 
     cls: Any = kinds[message.kind]

@@ -9,7 +9,7 @@ replicas. `diamondc check` imports this module, so it must not import JAX.
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 from click.core import ParameterSource
@@ -20,8 +20,6 @@ from diamond.runtime.base.storage.visibility import is_listed
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli import project
 from diamond.runtime.cli.output import print_note
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class LocalPath(click.Path):
@@ -268,7 +266,9 @@ runs = click.argument(
 )
 
 
-def one_run(path_type: LocalPath, *, required: bool = False) -> Callable[[F], F]:
+def one_run[F: Callable[..., Any]](
+    path_type: LocalPath, *, required: bool = False
+) -> Callable[[F], F]:
     """Returns the argument RUN, for which a project stands if it has only one run."""
     return click.argument(
         "run",

@@ -68,7 +68,7 @@ ANSWER_TOKENS = 2048
 class _TextFormat(NamedTuple):
     """A run's tokenizer, the tokens that end a text, and the files of its base."""
 
-    tokenizer: "_ByteTokenizer | _SubwordTokenizer"
+    tokenizer: _ByteTokenizer | _SubwordTokenizer
     end_tokens: list[int]
     files: dict[str, bytes]
 

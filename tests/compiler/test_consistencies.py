@@ -69,7 +69,7 @@ def _leaves(tree):
 
 
 def _same(one, other):
-    return all(map(np.array_equal, _leaves(one), _leaves(other)))
+    return all(map(np.array_equal, _leaves(one), _leaves(other), strict=True))
 
 
 @pytest.mark.fast_cases("pipelined", "elastic")
@@ -178,8 +178,8 @@ def test_rules_stand_inside_local_axes_too(name) -> None:
     for step in range(4):
         state, _ = program.step(state, tiny_batch(step))
         copies = [_leaves(program.member_params(state, m)) for m in range(4)]
-        outside = all(map(np.array_equal, copies[0], copies[2]))
-        inside = all(map(np.array_equal, copies[0], copies[1]))
+        outside = all(map(np.array_equal, copies[0], copies[2], strict=True))
+        inside = all(map(np.array_equal, copies[0], copies[1], strict=True))
         moved = step >= 2 or name != "pipelined"
         assert outside == (step % 2 == 1 or not moved)
         assert inside == (step == 0 or name != "stale_synchronous")
@@ -196,7 +196,9 @@ def test_elastic_nests_with_what_exchanges_parameters(outer, inner) -> None:
     program.certify()
     state = _run(program, program.init(jax.random.key(0)), 8)
     copies = [_leaves(program.member_params(state, m)) for m in range(4)]
-    assert all(map(np.array_equal, copies[0], copies[1])) == (inner == Local(2))
+    assert all(map(np.array_equal, copies[0], copies[1], strict=True)) == (
+        inner == Local(2)
+    )
 
 
 @pytest.mark.slow

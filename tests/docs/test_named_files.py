@@ -106,7 +106,7 @@ def _is_known(name: str) -> bool:
     """Whether a name is that of a module, or of something in one."""
     try:
         pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         # Perhaps the module belongs to an extra, whose library is not installed.
         _, *parts = name.split(".")
         for parents, names in ((parts, []), (parts[:-1], parts[-1:])):

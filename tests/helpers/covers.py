@@ -11,11 +11,10 @@ A case that is slow already is never kept, and needs no cover.
 
 import itertools
 from collections.abc import Callable, Generator, Hashable, Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
-Case = TypeVar("Case")
 MARKS = {
     "pairwise": "every merge runs cases in which every two values meet",
     "each_value": "every merge runs cases that have every value",
@@ -23,7 +22,7 @@ MARKS = {
 }
 
 
-def cover(cases: Sequence[Case], features: Callable[[Case], set]) -> list[Case]:
+def cover[Case](cases: Sequence[Case], features: Callable[[Case], set]) -> list[Case]:
     """Chooses few cases that together have all features, the same ones every time."""
     missing = [features(case) for case in cases]
     chosen = []

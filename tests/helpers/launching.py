@@ -88,7 +88,7 @@ def children_of(process):
         try:
             parent = int((path / "stat").read_text().rpartition(")")[2].split()[1])
             words = (path / "cmdline").read_bytes().split(b"\0")
-        except (FileNotFoundError, ProcessLookupError):
+        except FileNotFoundError, ProcessLookupError:
             continue
         if parent == process.pid and b"--process-id" in words:
             found[int(words[words.index(b"--process-id") + 1])] = int(path.name)
@@ -101,7 +101,7 @@ def is_there(pid):
         return (
             Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
         )
-    except (FileNotFoundError, ProcessLookupError):  # It may end during the read.
+    except FileNotFoundError, ProcessLookupError:  # It may end during the read.
         return False
 
 

@@ -5,7 +5,6 @@ turn whole files off unnoticed.
 """
 
 from collections.abc import Generator
-from typing import TypeVar
 
 import pytest
 
@@ -38,10 +37,10 @@ EXPECTED = (
     deadline.REASON,
 )
 
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
-
-def fail_if_unexpected(report: Report) -> Report:
+def fail_if_unexpected[Report: (pytest.TestReport, pytest.CollectReport)](
+    report: Report,
+) -> Report:
     """Turns the report of a skip into that of a failure, unless it is expected."""
     if report.skipped and not hasattr(report, "wasxfail"):
         path, line, reason = report.longrepr
@@ -58,7 +57,9 @@ def fail_if_unexpected(report: Report) -> Report:
 
 # Both run in the process that made the report, so xdist sends the failure on.
 @pytest.hookimpl(wrapper=True, tryfirst=True)
-def pytest_runtest_makereport() -> Generator[None, Report, Report]:
+def pytest_runtest_makereport[Report: (pytest.TestReport, pytest.CollectReport)]() -> (
+    Generator[None, Report, Report]
+):
     return fail_if_unexpected((yield))
 
 

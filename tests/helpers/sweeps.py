@@ -16,13 +16,11 @@ import random
 import shlex
 import sys
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 from hypothesis import core, settings
 from hypothesis.internal.conjecture import providers
-
-Case = TypeVar("Case")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -66,7 +64,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 
 @pytest.fixture
-def deal(
+def deal[Case](
     request: pytest.FixtureRequest, seed: int
 ) -> Callable[[Sequence[Case]], list[Case]]:
     """Returns this seed's part of a product. Any `count` seeds in a row have all."""

@@ -28,7 +28,7 @@ class Traffic(NamedTuple):
     sent: int
     received: int
 
-    def __sub__(self, before: "Traffic") -> "Traffic":
+    def __sub__(self, before: Traffic) -> Traffic:
         return Traffic(self.sent - before.sent, self.received - before.received)
 
 

@@ -100,7 +100,7 @@ class Trial(NamedTuple):
         goes_on = self.is_main and self.model in ("plain", "diamond")
         return SECOND_TARGET if goes_on else FIRST_TARGET
 
-    def list_fresh(self) -> list["Trial"]:
+    def list_fresh(self) -> list[Trial]:
         """Returns the trial on each seed that is reported. A variation has only one."""
         seeds = FRESH_SEEDS if self.is_main else FRESH_SEEDS[:1]
         return [self._replace(seed=seed) for seed in seeds]

@@ -251,8 +251,8 @@ class StageEstimator:
         return self._plans[key]
 
     def _make_stand_in(
-        self, hosted: HostedPipeline, deep: "_StageTracer", part: StagePart, plan: Plan
-    ) -> "_StageTracer":
+        self, hosted: HostedPipeline, deep: _StageTracer, part: StagePart, plan: Plan
+    ) -> _StageTracer:
         """Returns the tracer of a stage's shallow version, or else `deep` itself."""
         # The compiler needs the deep traces anyway. Whether a stage with room to spare
         # keeps its products also follows only from those.
@@ -266,7 +266,7 @@ class StageEstimator:
         hosted: HostedPipeline,
         part: StagePart,
         shallow: ShallowStage | None = None,
-    ) -> "_StageTracer":
+    ) -> _StageTracer:
         """Returns a stage's tracer, with what others have traced of the whole model."""
         _, own, plan = self._plan(hosted, part)
         mesh: Any = make_abstract_mesh(plan.mesh_shape, self._device)
@@ -302,8 +302,9 @@ class StageEstimator:
             return self._cuts[key]
 
         blocks = part.blocks
-        before = ([], []) if part.is_first else trace_cut(part.stage - 1, blocks.start)
-        after = ([], []) if part.is_last else trace_cut(part.stage, blocks.stop)
+        no_cut: tuple[list[Any], list[Any]] = [], []
+        before = no_cut if part.is_first else trace_cut(part.stage - 1, blocks.start)
+        after = no_cut if part.is_last else trace_cut(part.stage, blocks.stop)
         return before, after
 
 
@@ -423,7 +424,7 @@ class _StageTracer:
         *,
         counts_memory: bool,
         like: StageEstimate | None,
-        stand_in: "_StageTracer",
+        stand_in: _StageTracer,
     ) -> StageEstimate:
         """Returns the stage's estimate, without its messages and `shared` bytes.
 

@@ -47,7 +47,7 @@ class HostMemory:
             try:
                 return jax.block_until_ready(move_tree(arrays, HOST))
             # JAX raises either type for a status of XLA, whose text varies too.
-            except (jax.errors.JaxRuntimeError, ValueError):
+            except jax.errors.JaxRuntimeError, ValueError:
                 # If the pass that computes the arrays has failed, this raises again.
                 jax.block_until_ready(arrays)
             self.pins = False

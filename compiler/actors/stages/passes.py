@@ -128,7 +128,7 @@ class StagePasses:
         task: Task,
         hosted: HostedPipeline,
         part: StagePart,
-        others: Sequence["StagePasses"] = (),
+        others: Sequence[StagePasses] = (),
     ) -> None:
         self._context, self._part, plan = context, part, context.plan
         model = self.model = replace(context.model, task=task)

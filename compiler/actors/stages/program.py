@@ -162,7 +162,7 @@ class StageProgram:
         self._arguments = hosted, task, batch_shapes, devices
         self._smaller: dict[Any, StageProgram] = {}
 
-    def resize(self, group: Group) -> "StageProgram":
+    def resize(self, group: Group) -> StageProgram:
         """Returns the program of this stage if only the replicas of `group` train."""
         hosted, task, shapes, devices = self._arguments
         if group == self.island.full_group:

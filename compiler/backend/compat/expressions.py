@@ -54,7 +54,7 @@ class Expression(NamedTuple):
 @dataclass(frozen=True, eq=False, slots=True)
 class _Node:
     label: str
-    operands: Sequence["_Node"] = ()
+    operands: Sequence[_Node] = ()
     floats: NDArray[Any] | None = None
 
 

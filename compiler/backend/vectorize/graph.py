@@ -1,7 +1,5 @@
 """A traced function as a graph of operations, which can be changed and then run."""
 
-from __future__ import annotations
-
 import contextlib
 import graphlib
 import itertools

@@ -11,14 +11,12 @@ itself is needed.
 
 import math
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Shape, Tree
-
-T = TypeVar("T")
 
 
 def round_up(size: int, multiple: int) -> int:
@@ -103,7 +101,7 @@ def pack(tree: Tree, bucket: Bucket) -> jax.Array:
     return jnp.concatenate([*padded, padding])
 
 
-def unpack(vector: jax.Array, bucket: Bucket, template: T) -> T:
+def unpack[T](vector: jax.Array, bucket: Bucket, template: T) -> T:
     """Inverts `pack`. Only the pytree structure of `template` is used."""
     leaves = []
     start = 0
@@ -114,7 +112,7 @@ def unpack(vector: jax.Array, bucket: Bucket, template: T) -> T:
     return cast(T, jax.tree.unflatten(jax.tree.structure(template), leaves))
 
 
-def ravel(
+def ravel[T](
     tree: T, *, block: int = 1, num_chunks: int = 1
 ) -> tuple[jax.Array, Callable[[jax.Array], T]]:
     """Packs a non-empty pytree into a vector; see `make_bucket` for the options.

@@ -15,7 +15,7 @@ Reference: Rabe, Staats, "Self-attention does not need O(n^2) memory", arXiv 211
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -44,7 +44,6 @@ from diamond.compiler.parallelism.layers.token_blocks import (
     write_block,
 )
 
-T = TypeVar("T")
 # The document ids of the queries and of the keys, `[examples, tokens]`, or two Nones.
 Documents = tuple[Any, Any]
 NO_DOCUMENTS = None, None
@@ -59,7 +58,7 @@ class _Tiling(NamedTuple):
     is_causal: bool
     window: int | None
 
-    def fold(self, visit: Callable[[T, jax.Array, jax.Array], T], initial: T) -> T:
+    def fold[T](self, visit: Callable[[T, jax.Array, jax.Array], T], initial: T) -> T:
         """Applies `visit(state, query block, key block)` to each visible pair."""
         num_blocks = math.ceil(self.num_tokens / self.block_size)
         rows = np.arange(num_blocks, dtype=np.int32)

@@ -15,7 +15,7 @@ models using model parallelism", arXiv 1909.08053, 2019; section 3 calls them f 
 import functools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 from jax.ad_checkpoint import checkpoint_name
@@ -25,10 +25,8 @@ from diamond.compiler.backend.labels import label
 from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
 
-T = TypeVar("T")
 
-
-def apply_linear(forward: Callable[[T], T], transpose: Callable[[T], T], x: T) -> T:
+def apply_linear[T](forward: Callable[[T], T], transpose: Callable[[T], T], x: T) -> T:
     """Returns `forward(x)`, with `transpose` as its backward pass."""
     function = custom_vjp(forward)
     function.defvjp(lambda x: (forward(x), None), lambda _, g: (transpose(g),))

@@ -68,7 +68,7 @@ class EightBitKernel:
         """The type of the widened kernel."""
         return self.stored.dtype
 
-    def astype(self, dtype: Any) -> "EightBitKernel":
+    def astype(self, dtype: Any) -> EightBitKernel:
         """Returns the same kernel for an input and an output of another type."""
         return replace(self, stored=self.stored.astype(dtype))
 

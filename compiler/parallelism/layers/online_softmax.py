@@ -37,7 +37,7 @@ class KeyValue(NamedTuple):
     k: jax.Array
     v: jax.Array
 
-    def split_chunks(self) -> tuple["KeyValue", "KeyValue"]:
+    def split_chunks(self) -> tuple[KeyValue, KeyValue]:
         """Returns the early and the late chunk."""
         k_early, k_late = jnp.split(self.k, 2, axis=1)
         v_early, v_late = jnp.split(self.v, 2, axis=1)
@@ -78,7 +78,7 @@ class QueryResiduals(NamedTuple):
     d_out: jax.Array
     delta: jax.Array
 
-    def split_chunks(self) -> tuple["QueryResiduals", "QueryResiduals"]:
+    def split_chunks(self) -> tuple[QueryResiduals, QueryResiduals]:
         """Returns the early and the late chunk."""
         q_early, q_late = jnp.split(self.q, 2, axis=1)
         d_out_early, d_out_late = jnp.split(self.d_out, 2, axis=1)

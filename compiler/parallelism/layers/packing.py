@@ -253,7 +253,7 @@ class Packed:
         """The shape of the widened kernel."""
         return self.packing.unpack_shape(self.data.shape)
 
-    def astype(self, dtype: Any) -> "Packed":
+    def astype(self, dtype: Any) -> Packed:
         """Returns the same kernel for a product in another type."""
         return Packed(self.data, self.packing, jnp.dtype(dtype))
 

@@ -20,7 +20,7 @@ networks for scalable, memory-efficient neural network design", arXiv 1602.08124
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
 import jax
 from jax.ad_checkpoint import checkpoint_name
@@ -75,7 +75,6 @@ def make_checkpoint_policy(remat: str) -> Callable[..., Any] | None:
     if remat == "none":
         return None
     policies = jax.checkpoint_policies
-    policy: Callable[..., bool]
     if remat == "full":
         policy = policies.save_only_these_names(BLOCK_INPUT)
     elif remat == "block":
@@ -92,7 +91,7 @@ def make_checkpoint_policy(remat: str) -> Callable[..., Any] | None:
             offload_src="device",
             offload_dst="pinned_host",
         )
-    return policy
+    return cast(Callable[..., bool], policy)
 
 
 def _is_layer_product(primitive: Any, *operands: Any, **params: Any) -> bool:

@@ -5,12 +5,10 @@ linear in its length. A short sequence is faster as a whole.
 """
 
 import math
-from typing import TypeVar
 
 import jax
 import jax.numpy as jnp
 
-T = TypeVar("T")
 MAX_SHORT_TOKENS = 1024
 MAX_BLOCK_TOKENS = 512
 TILE_TOKENS = 128  # Accelerators multiply matrices in tiles of this many rows.
@@ -56,7 +54,7 @@ def write_block(
     )
 
 
-def make_zero_after(inputs: T) -> tuple[jax.Array, T]:
+def make_zero_after[T](inputs: T) -> tuple[jax.Array, T]:
     """Returns a zero of at least fp32 that waits for a loop's inputs, and the inputs.
 
     Accumulators filled with a constant depend on nothing, and XLA would allocate those

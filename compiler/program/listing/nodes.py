@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from diamond.compiler.plan import Pairs
 
@@ -78,7 +78,7 @@ class Loop:
 
     name: str
     length: int
-    body: "Body"
+    body: Body
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +87,7 @@ class Branch:
 
     part: str
     counts: tuple[int, ...]
-    body: "Body"
+    body: Body
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ class Round:
     """Consecutive nodes of the exchange between replicas that has this name."""
 
     exchange: str
-    body: "Body"
+    body: Body
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,12 +103,12 @@ class Conditional:
     """A body that only some steps run, by a condition in Python."""
 
     condition: str
-    body: "Body"
+    body: Body
 
 
-Nested: TypeAlias = Loop | Branch | Round | Conditional
-Node: TypeAlias = Collective | Layers | Phase | Statement | Nested
-Body: TypeAlias = tuple[Node, ...]
+Nested = Loop | Branch | Round | Conditional
+type Node = Collective | Layers | Phase | Statement | Nested
+type Body = tuple[Node, ...]
 
 
 def iter_nodes(body: Body) -> Iterator[Node]:

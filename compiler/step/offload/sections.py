@@ -149,7 +149,8 @@ class Sections:
         traced, (shapes, marks) = trace(layers, batch, index, kind)
         jaxpr, names = traced.jaxpr, (_ENTRY, _EXIT)
         cuts = [e for name in names for e in jaxpr.eqns if e.params.get("name") == name]
-        count, types = len(cuts) // 2, [cut.outvars[0].aval for cut in cuts]
+        count = len(cuts) // 2
+        types: list[Any] = [cut.outvars[0].aval for cut in cuts]
         sizes = [x.shape for x in types]
         if len(cuts) != len(marks) or sizes[:count] != sizes[count:]:
             raise NoSectionsError(HostObstacle.TRANSFORMED)

@@ -105,7 +105,8 @@ def check_private_task(task: Task, shapes: BatchShapes) -> None:
     params = task.abstract_params()
     variables = trace_init(get_variables_init(task))
     jaxpr = jax.make_jaxpr(_make_example_loss(task))(params, variables, example).jaxpr
-    if jaxpr.outvars[0].aval.shape:
+    loss_type: Any = jaxpr.outvars[0].aval
+    if loss_type.shape:
         raise ValueError(
             "under `privacy`, a loss cannot add up several `diamond.Mean`, whose "
             "divisors would tell of the batch: divide each sum by a constant"

@@ -20,13 +20,13 @@ from diamond.dsl.vocabulary.centralization import AllReduce
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.consistency import Local, Scaffold, Synchronous
 from diamond.dsl.vocabulary.queries.members import needs_server
-from diamond.dsl.vocabulary.queries.roles import TermT, find_site_axis, get_partition
+from diamond.dsl.vocabulary.queries.roles import find_site_axis, get_partition
 from diamond.dsl.vocabulary.queries.traits import SHARED_STATE_CODECS
 from diamond.dsl.vocabulary.redundancy import Coded, Quorum
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 
 
-def _iter_redundant_blocks(
+def _iter_redundant_blocks[TermT](
     scheme: Scheme, cls: type[TermT]
 ) -> Iterator[tuple[Replicas, TermT]]:
     """Yields each `replicas` block whose redundancy is a `cls`, with that term."""

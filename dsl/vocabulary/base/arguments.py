@@ -95,7 +95,7 @@ class Field:
         return int in self.scalar_types or float in self.scalar_types
 
     @property
-    def item_field(self) -> "Field | None":
+    def item_field(self) -> Field | None:
         """The declaration of each item, if the argument takes a list."""
         hint = find_item_type(self.hint)
         if hint is None:

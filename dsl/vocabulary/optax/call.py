@@ -25,7 +25,7 @@ class Call:
     """
 
     name: str
-    arguments: tuple[tuple[str, "float | int | bool | str | Percent | Call"], ...] = ()
+    arguments: tuple[tuple[str, float | int | bool | str | Percent | Call], ...] = ()
 
     def __post_init__(self) -> None:
         for name, value in self.arguments:

@@ -8,7 +8,7 @@ These facts hold for any scheme, whether or not it is legal.
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
 from diamond.dsl.vocabulary.compression import NoCompression
@@ -33,14 +33,12 @@ from diamond.dsl.vocabulary.queries.traits import (
 from diamond.dsl.vocabulary.scheme import Axis, Parallel, Scheme
 from diamond.dsl.vocabulary.training import Call
 
-TermT = TypeVar("TermT")
-
 # Placeholders in file names, replaced by the index of the site or party.
 SITE = "{site}"
 PARTY = "{party}"
 
 
-def iter_strategies(
+def iter_strategies[TermT](
     scheme: Scheme, *classes: type[TermT]
 ) -> Iterator[tuple[Axis, TermT]]:
     """Yields `(axis, strategy)` for each strategy that is one of `classes`."""
@@ -50,7 +48,7 @@ def iter_strategies(
             yield axes[parallel.axis], parallel.strategy
 
 
-def iter_active_strategies(
+def iter_active_strategies[TermT](
     scheme: Scheme, *classes: type[TermT]
 ) -> Iterator[tuple[Axis, TermT]]:
     """Like `iter_strategies`, but skips axes of size 1."""

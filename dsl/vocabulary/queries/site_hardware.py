@@ -8,7 +8,7 @@ each stage, a list may instead have a value for each host, in the order of the s
 import math
 from typing import NamedTuple
 
-from diamond.dsl.vocabulary.hardware import Device, T, as_tuple, find_accelerator
+from diamond.dsl.vocabulary.hardware import Device, as_tuple, find_accelerator
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.scheme import Axis, Link, Scheme
 
@@ -106,7 +106,9 @@ def group_by_peak_factor(scheme: Scheme) -> dict[int, list[str]]:
     return names
 
 
-def _select(values: tuple[T, ...], hosted: HostedPipeline, axis: Axis, host: int) -> T:
+def _select[T](
+    values: tuple[T, ...], hosted: HostedPipeline, axis: Axis, host: int
+) -> T:
     """Returns a host's value, from one for all, for each member, or for each host."""
     is_by_replica = axis != hosted.axis and len(values) == axis.size
     return values[host // hosted.axis.size if is_by_replica else host % len(values)]

@@ -3,15 +3,13 @@
 import itertools
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from diamond.dsl.vocabulary.compression import Rotated
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
-
-CodecT = TypeVar("CodecT")
 
 
 def count_stage_blocks(scheme: Scheme, num_blocks: int) -> tuple[int, ...]:
@@ -90,7 +88,7 @@ def find_listed_bits(codec: object) -> dict[str, tuple[Any, ...]]:
     return {name: bits for name, bits in settings.items() if isinstance(bits, tuple)}
 
 
-def select_cut(codec: CodecT, cut: int) -> CodecT | Rotated:
+def select_cut[CodecT](codec: CodecT, cut: int) -> CodecT | Rotated:
     """Returns the codec between the stages `cut` and `cut + 1`, which has no lists.
 
     Example:

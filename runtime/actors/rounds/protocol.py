@@ -162,7 +162,7 @@ class Instruction:
     left_out: tuple[int, ...] = ()
     catches_up: bool = False
 
-    def with_due(self, due: Due) -> "Instruction":
+    def with_due(self, due: Due) -> Instruction:
         """Returns this instruction with other orders to save and to evaluate."""
         return replace(
             self,

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -51,7 +51,6 @@ NORM = "norm"
 SHARED_GRADIENT = "shared gradient"
 SHARED_PARAMETER = "shared parameter"
 _ANSWERS = rounds.Results.kind, rounds.Regroup.kind
-T = TypeVar("T")
 
 
 class _ExchangeInFlight:
@@ -189,7 +188,7 @@ class StageStepper:
         group = group if waits_for_group(program, step) else program.island.full_group
         return GroupCalls(program, step, group, self._replica)
 
-    def _repeat(self, step: int, inbox: Inbox, call: Callable[[GroupCalls], T]) -> T:
+    def _repeat[T](self, step: int, inbox: Inbox, call: Callable[[GroupCalls], T]) -> T:
         """Makes a call that may communicate, again whenever its group has changed."""
         while True:
             with contextlib.suppress(GroupChangedError):

@@ -180,7 +180,7 @@ class _ActorListener(threading.Thread):
                 peers = {m: x._actor for m in named if (x := self._listeners.get(m))}
                 call = self._actor.send.remote(message, peers)
                 self._fetch_result(call, float("inf"))
-        except (TimeoutError, ray.exceptions.RayActorError):
+        except TimeoutError, ray.exceptions.RayActorError:
             pass  # `run` reports the loss
         except ray.exceptions.RayError as error:
             reason = _describe_error(error)

@@ -138,7 +138,7 @@ class MemberActor:
             while not ray.wait([call], timeout=timeout)[0]:
                 ray.get(peer.describe_node.remote(), timeout=timeout)
             ray.get(call)
-        except (KeyError, ray.exceptions.ActorDiedError):
+        except KeyError, ray.exceptions.ActorDiedError:
             return False  # The member is lost, which the launcher reports.
         except ray.exceptions.RayError:
             problem = f"worker {self._member} cannot reach worker {member}"

@@ -101,6 +101,6 @@ def _read_machine(path: Path) -> Machine | None:
             and (machine.name, machine.num_hosts) == (MEASURED, 1)
             and machine.platform == jax.default_backend()
         )
-    except (OSError, ValueError, TypeError, RecursionError):
+    except OSError, ValueError, TypeError, RecursionError:
         return None
     return machine if is_sound else None

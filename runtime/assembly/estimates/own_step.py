@@ -66,7 +66,7 @@ def find_own_step(scheme: Scheme, root: Path, machine: Machine) -> OwnStep | Non
         return None
     try:
         step = _trace_replica(scheme, root)
-    except (SchemeError, InvalidSchemeError, ValueError):
+    except SchemeError, InvalidSchemeError, ValueError:
         # The caller reports a mistake at its place, or tries other values for `auto`.
         return None
     if choose_placement(step.plan).takes_turns:

@@ -75,7 +75,7 @@ def measure_accelerator(
     multiply, add = jax.jit(jnp.matmul), jax.jit(jnp.add)
     # Ten at a time, so that the wait for the result does not count.
     (product, total), _ = time_probes(
-        [lambda f=f: [f(x, y) for _ in range(10)] for f in (multiply, add)],  # type: ignore[misc]
+        [lambda f=f: [f(x, y) for _ in range(10)] for f in (multiply, add)],
         seconds,
     )
     bandwidth = 10 * 3 * x.nbytes / total

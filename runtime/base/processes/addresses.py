@@ -43,7 +43,7 @@ def resolve(host: str) -> list[str]:
     """Returns the IP addresses of a host, IPv4 first. Empty if it has none yet."""
     try:
         entries = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return _sort_usable([str(entry[4][0]) for entry in entries])
 

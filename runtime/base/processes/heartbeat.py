@@ -55,7 +55,7 @@ class Heartbeat(Progress):
         self._exit_reason: str | None = None
 
     @contextlib.contextmanager
-    def keep_writing(self) -> Iterator["Heartbeat"]:
+    def keep_writing(self) -> Iterator[Heartbeat]:
         """Rewrites the file periodically for the duration of the `with` block."""
         self.write()
         try:
@@ -170,5 +170,5 @@ def read_heartbeat(path: Path) -> tuple[int | None, str | None, int]:
     try:
         record = json.loads(path.read_text())
         return record["step"], record["reason"], record["notes"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None, None, 0

@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import astuple
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from diamond.dsl.vocabulary import Link
 from diamond.runtime import failures
@@ -36,8 +36,6 @@ from diamond.runtime.failures import (
     UnavailableError,
 )
 
-T = TypeVar("T")
-
 
 class Peers(Protocol):
     """One process's handle on its process group.
@@ -56,7 +54,7 @@ class Peers(Protocol):
     def all_gather(self, value: Any) -> list[Any]:
         """Returns every rank's JSON-serializable `value`, in order. Also a barrier."""
 
-    def run_on_first(self, function: Callable[[], T]) -> T:
+    def run_on_first[T](self, function: Callable[[], T]) -> T:
         """Calls `function` on rank 0 and broadcasts its result, or that it failed.
 
         Other ranks receive the result through JSON, so tuples arrive as lists and dict
@@ -66,7 +64,7 @@ class Peers(Protocol):
     def open_stop_consensus(self, step: int) -> AbstractContextManager[StopConsensus]:
         """Returns a context for agreeing on a last step, starting after `step`."""
 
-    def open_channel(self) -> "Peers":
+    def open_channel(self) -> Peers:
         """Returns the same group with a sequence of its own, for another thread."""
 
 
@@ -85,7 +83,7 @@ class SingleProcess:
         """Returns `[value]`."""
         return [value]
 
-    def run_on_first(self, function: Callable[[], T]) -> T:
+    def run_on_first[T](self, function: Callable[[], T]) -> T:
         """Calls `function` directly."""
         return function()
 
@@ -138,7 +136,7 @@ class CoordinatedPeers:
         self._previous_key = keys[self.rank]
         return values
 
-    def run_on_first(self, function: Callable[[], T]) -> T:
+    def run_on_first[T](self, function: Callable[[], T]) -> T:
         """Calls `function` on rank 0 while the other ranks wait for its outcome."""
         if self.rank != 0:
             outcome = self.all_gather(None)[0]
@@ -180,7 +178,7 @@ class EveryRank:
         self.open_stop_consensus = peers.open_stop_consensus
         self.open_channel = peers.open_channel
 
-    def run_on_first(self, function: Callable[[], T]) -> T:
+    def run_on_first[T](self, function: Callable[[], T]) -> T:
         """Calls `function` on every rank, and checks that the results are equal."""
         first, *others = gather_results(self._peers, function)
         if any(other != first for other in others):

@@ -341,7 +341,7 @@ def is_running(pid: int) -> bool:
     """Returns whether this host has a process with the ID `pid`."""
     try:
         os.kill(pid, 0)  # Signal 0 only tests whether the process exists.
-    except (ProcessLookupError, OverflowError):
+    except ProcessLookupError, OverflowError:
         return False
     except PermissionError:  # Alive, but owned by another user.
         pass

@@ -48,7 +48,7 @@ _FALSE_ALARM = b"Target machine feature +prefer-no-"
 # Receives the cache's warnings while a command waits for `open_cache`.
 _note: NoteFn | None = None
 # This is the user's cache once `open_cache` has opened it.
-_opened: "ProgramCache | None" = None
+_opened: ProgramCache | None = None
 
 
 class ProgramCache:

@@ -145,12 +145,12 @@ class RunDirectory:
         return self.path / "profile"
 
     @property
-    def final_model(self) -> "RunDirectory":
+    def final_model(self) -> RunDirectory:
         """The nested run in which a stage keeps the adapters of the whole pipeline."""
         return RunDirectory(self.path / "final-model")
 
     @property
-    def last_copy(self) -> "RunDirectory":
+    def last_copy(self) -> RunDirectory:
         """The nested run in which a pipeline's coordinator keeps its last step.
 
         In `checkpoints`, that copy would replace or hide the final model.
@@ -182,7 +182,7 @@ class RunDirectory:
         """
         try:
             return self.peek_at_meta(step)[ARCHIVED] is True
-        except (FileNotFoundError, ValueError, KeyError, TypeError):
+        except FileNotFoundError, ValueError, KeyError, TypeError:
             return False
 
     def find_old_format(self) -> int | None:
@@ -295,5 +295,5 @@ def has_table(run_dir: Path) -> bool:
     try:
         data = files.read_regular(run_dir, INPUTS_FILE, MAX_INPUTS_BYTES)
         return COLUMNS in parse_json(data)
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return False

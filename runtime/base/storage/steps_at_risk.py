@@ -35,7 +35,7 @@ class StepRange(NamedTuple):
     def __str__(self) -> str:
         return f"{self.first}-{self.last}"
 
-    def covers(self, other: "StepRange") -> bool:
+    def covers(self, other: StepRange) -> bool:
         """Returns whether all steps of `other` are among these."""
         return self.first <= other.first and other.last <= self.last
 

@@ -5,9 +5,7 @@ message that names its source.
 """
 
 import json
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 def parse_json(data: bytes) -> Any:
@@ -22,7 +20,7 @@ def parse_json(data: bytes) -> Any:
         raise ValueError("nested too deeply") from error
 
 
-def check_type(cls: type[T], value: Any) -> T:
+def check_type[T](cls: type[T], value: Any) -> T:
     """Returns `value` after checking that its type is exactly `cls`.
 
     Raises:

@@ -78,7 +78,7 @@ def start_process(
     environment: Mapping[str, str],
     label: str | None,
     descriptors: Sequence[int] = (),
-) -> "subprocess.Popen[str]":
+) -> subprocess.Popen[str]:
     """Starts a child process in a new process group.
 
     Args:
@@ -108,7 +108,7 @@ def start_process(
     return process
 
 
-def kill_process(process: "subprocess.Popen[str]") -> None:
+def kill_process(process: subprocess.Popen[str]) -> None:
     """Sends SIGKILL to a child's process group, without waiting for it to exit."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
         os.killpg(process.pid, signal.SIGKILL)

@@ -8,9 +8,6 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def run_in_background(action: Callable[[], None]) -> Future[None]:
@@ -34,7 +31,7 @@ def run_in_background(action: Callable[[], None]) -> Future[None]:
     return future
 
 
-def map_in_background(
+def map_in_background[T](
     action: Callable[[T], object], items: Sequence[T], num_threads: int
 ) -> None:
     """Calls `action` on each item in daemon threads, and raises the first error.

@@ -65,7 +65,7 @@ def _name_clone(installed: "Distribution", extra: str) -> list[str]:
         clone = Path(unquote(urlsplit(origin["url"]).path))
         project = tomllib.loads((clone / "pyproject.toml").read_text("utf-8"))
         version = project["project"]["version"]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return []
     # If the clone now holds another release, installing from it would replace Diamond
     # itself and not just add the extra. So such a clone is not used.

@@ -60,7 +60,7 @@ def raise_on_stop_signals(message: str) -> Iterator[None]:
     def stop(number: int, frame: object) -> None:
         raise RunInterruptedError(message, number)
 
-    def repeat(unraisable: "sys.UnraisableHookArgs") -> None:
+    def repeat(unraisable: sys.UnraisableHookArgs) -> None:
         # Python drops what is raised in a finalizer, or in JAX's hook of the collector.
         if isinstance(error := unraisable.exc_value, RunInterruptedError):
             target = threading.main_thread().ident, error.exit_code - 128

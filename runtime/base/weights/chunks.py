@@ -4,19 +4,18 @@ import itertools
 import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from diamond.compiler.backend.cores import count_cores
 
-T = TypeVar("T")
 # Rows whose length is a power of two would compete for the same lines of the cache.
 _TILE_SIDE = 480
 
 
-def run_on_all_cores(function: Callable[[T], None], chunks: Sequence[T]) -> None:
+def run_on_all_cores[T](function: Callable[[T], None], chunks: Sequence[T]) -> None:
     """Calls a function for each chunk. It should mostly release the GIL."""
     with ThreadPoolExecutor(count_cores()) as pool:
         # An error or a Ctrl-C here cancels the chunks that have not begun.

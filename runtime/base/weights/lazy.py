@@ -197,7 +197,7 @@ class Deferred:
         """Returns all values."""
         return np.asarray(self[()], dtype)
 
-    def astype(self, dtype: Any) -> "Deferred":
+    def astype(self, dtype: Any) -> Deferred:
         """Returns the same values in another type."""
         return Deferred(self.shape, np.dtype(dtype), self.__getitem__)
 

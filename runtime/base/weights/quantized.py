@@ -130,7 +130,7 @@ class QuantizedTensor:
         values = values.reshape(codes.shape).take(columns.ravel(), axis=1)
         # Each dim of the region runs either over rows or over columns, and has length
         # one among the others. Putting the two side by side merges them without a copy.
-        order = np.arange(2 * rows.ndim).reshape(2, -1).T.ravel()
+        order = np.arange(2 * rows.ndim).reshape(2, -1).T.ravel().tolist()
         values = values.reshape(rows.shape + columns.shape).transpose(order)
         return values.reshape(self.rows[index].shape)
 

@@ -140,7 +140,7 @@ def _read_file(path: Path) -> Tensors:
     try:
         data = np.memmap(path, np.uint8, mode="r")
         # NumPy resolves links, which in Hugging Face's cache lead to nameless blobs.
-        data.filename = str(path)
+        data.filename = str(path)  # type: ignore[misc]
         header_bytes = int.from_bytes(data[:LENGTH_BYTES].tobytes(), "little")
         body_start = LENGTH_BYTES + header_bytes
         if data[:4].tobytes() == b"GGUF":

@@ -344,7 +344,7 @@ def _iter_starts(overrides: Sequence[str], row: "Row") -> Iterator[str]:
     yield f"  {_format_command('launch', overrides, '--engine', 'actors', *hosts)}"
     try:
         check_site_scheme(scheme, count)
-    except (InvalidSchemeError, SetupError):
+    except InvalidSchemeError, SetupError:
         return  # Some schemes can be launched, but not served.
     run = f"runs/{scheme.name}"
     serve = *hosts, "--listen", "0.0.0.0:8443", "--out", run

@@ -47,7 +47,7 @@ def script(file: str, arguments: str, **process_values: Any) -> None:
         try:
             runpy.run_path(file, run_name="__main__")
         # Diamond's errors keep their messages and exit codes.
-        except (Failure, SchemeError):
+        except Failure, SchemeError:
             raise
         except SystemExit as error:
             if error.code not in (None, 0):

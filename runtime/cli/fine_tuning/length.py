@@ -125,7 +125,7 @@ def read_conversations(
         reading = Reading(fields=fields, drops_invalid=drops_invalid)
         encoder = ChatEncoder(files, model.max_context, reading)
         tokens = ChatTokens([project / name], encoder, project, note_progress)
-        lengths = tokens.lengths[tokens.lasts]
+        lengths = tokens.lengths[tokens.lasts].astype(np.int64)
         return Conversations(project, pattern, lengths, template, drops_invalid, fields)
 
     try:

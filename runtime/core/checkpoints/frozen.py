@@ -67,7 +67,7 @@ def read_reference(saved: Manifest) -> Reference:
         names = tuple(check_type(str, name) for name in entry["leaves"])
         if DIRECTORY_PATTERN.fullmatch(entry["directory"]):
             return Reference(entry["directory"], names)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         pass
     raise CorruptCheckpointError(f"step {saved.step}: `{META_KEY}` cannot be read")
 

@@ -119,7 +119,7 @@ def _read_path(meta: Meta) -> str:
             )
             for places, dim in meta[MAP_KEY]
         ]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise SetupError(
             f"`{MAP_KEY}` in the checkpoint's manifest is damaged: delete that "
             "checkpoint, or choose another output directory"
@@ -162,7 +162,7 @@ class ArrayView(NamedTuple):
     dim: int | None = None
     true_shape: tuple[int, ...] | None = None
 
-    def pad(self, true: tuple[int, ...], padded: tuple[int, ...]) -> "ArrayView":
+    def pad(self, true: tuple[int, ...], padded: tuple[int, ...]) -> ArrayView:
         """Appends zeros to those dims that a state pads from `true` to `padded`.
 
         Others, such as those of replicas, may differ from the state's.

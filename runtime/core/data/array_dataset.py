@@ -113,7 +113,7 @@ class ArrayDataset(OldDatasetNames):
         """Returns the shapes and dtypes of a batch."""
         return make_batch_shapes(self._read(self.train_rows[:1]), self.batch_size)
 
-    def unpack(self, count: int) -> "ArrayDataset":
+    def unpack(self, count: int) -> ArrayDataset:
         """Returns the data with one example in each row, as a policy counts them.
 
         Only a subclass that packs several examples into a row has anything to do.

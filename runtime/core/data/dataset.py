@@ -13,7 +13,7 @@ import hashlib
 import unicodedata
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import jax
 import numpy as np
@@ -24,7 +24,6 @@ from diamond.runtime.core.data.blocks import BlockChecksums
 from diamond.runtime.core.data.sampling import Integers
 from diamond.runtime.failures import DataError
 
-T = TypeVar("T")
 # A batch has arrays by name, each with the examples along dim 0.
 Batch = dict[str, NDArray[np.generic]]
 # Such a function shows one line to the user, e.g. to announce a slow file conversion.
@@ -58,7 +57,7 @@ def gather_locally(function: Callable[[], Any]) -> list[Any]:
     return [function()]
 
 
-def merge_dicts(dicts: Iterable[Mapping[str, T]]) -> dict[str, T]:
+def merge_dicts[T](dicts: Iterable[Mapping[str, T]]) -> dict[str, T]:
     """Returns the union of mappings, e.g. of the files of several fingerprints."""
     return {key: value for mapping in dicts for key, value in mapping.items()}
 

@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,7 +30,6 @@ from diamond.runtime.core.data.dataset import Framing, LogFn
 from diamond.runtime.core.data.place import Place
 from diamond.runtime.failures import as_data_error
 
-T = TypeVar("T")
 # A run's first format is normally read from its checkpoints, but old checkpoints are
 # deleted as it trains on. So a reader that has applied an old rule adds one of these
 # markers to the run's `inputs.json`, where it lasts.
@@ -111,7 +110,7 @@ class Rules(NamedTuple):
     is_unstacked: bool = False
     place: Place = Place()
 
-    def narrow(self, config: object) -> "Rules":
+    def narrow(self, config: object) -> Rules:
         """Returns the rules that apply to the data with the settings `config`.
 
         The rules for tables are dropped for other data. They are also dropped for a
@@ -131,7 +130,7 @@ class Rules(NamedTuple):
         is_plain = all(setting is None for setting in (*dialect, *forms))
         return self._replace(guesses_types=self.guesses_types and is_plain)
 
-    def unset_empty_inputs(self, config: T, model: object) -> T:
+    def unset_empty_inputs[T](self, config: T, model: object) -> T:
         """Makes a table's `inputs = []` mean all columns, where it has that meaning.
 
         It means all columns under gradient descent, and in runs of formats 1 and 2 that

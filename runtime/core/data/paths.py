@@ -83,7 +83,7 @@ def is_absent(root: Path, pattern: str) -> bool:
     try:
         has_files = (_complete(root, x, False) for x in expand_pattern(pattern))
         return not (any(root.glob(pattern)) or any(has_files))
-    except (DataError, ValueError, OSError, NotImplementedError):
+    except DataError, ValueError, OSError, NotImplementedError:
         # Opening the files will report the invalid pattern. `Path.glob` raises the last
         # of these errors for an absolute one.
         return False

@@ -6,7 +6,6 @@ Nothing here opens a file, so a folder and a bucket's listing follow the same ru
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import PurePath
-from typing import TypeVar
 
 from diamond.runtime.failures import DataError
 
@@ -16,7 +15,6 @@ RANGE = re.compile(r"\{(\d{1,9})\.\.(\d{1,9})\}")
 # `map` leaves copies of a saved data set's rows in its folder, under such names.
 _OF_DATASETS = re.compile(r"cache-[0-9a-f]{16}\w*\.arrow|(state|dataset_info)\.json")
 _OF_TOKENS = {".bin": (".idx",), ".ds": (".ds.index", ".ds.metadata", ".ds.loss")}
-AnyPath = TypeVar("AnyPath", bound=PurePath)
 
 
 def expand_pattern(
@@ -63,12 +61,12 @@ def list_completions(name: str) -> list[str]:
     return [name, f"{name}.bin", f"{name}/data-*-of-*.arrow"]
 
 
-def list_side_files(path: AnyPath) -> list[AnyPath]:
+def list_side_files[AnyPath: PurePath](path: AnyPath) -> list[AnyPath]:
     """Returns the files in which another program describes its file of tokens."""
     return [path.with_suffix(suffix) for suffix in _OF_TOKENS.get(path.suffix, ())]
 
 
-def drop_side_files(paths: Iterable[AnyPath]) -> list[AnyPath]:
+def drop_side_files[AnyPath: PurePath](paths: Iterable[AnyPath]) -> list[AnyPath]:
     """Leaves out the files that only describe or repeat others among `paths`.
 
     Example:

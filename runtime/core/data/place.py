@@ -49,13 +49,13 @@ class Place(NamedTuple):
     next_batch: int = 0
     step: int | None = None
 
-    def resize(self, size: BatchSize) -> "Place":
+    def resize(self, size: BatchSize) -> Place:
         """Returns the place of a run that goes on with `size`, if that is a new one."""
         earlier = [x for x in self.sizes if x.first < size.first]
         is_same = earlier and earlier[-1][1:] == size[1:]
         return self._replace(sizes=earlier if is_same else [*earlier, size])
 
-    def since(self, batch: int) -> "Place":
+    def since(self, batch: int) -> Place:
         """Returns the sizes of a run that would have begun with this batch."""
         return Place([x._replace(first=max(x.first - batch, 0)) for x in self.sizes])
 

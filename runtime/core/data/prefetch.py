@@ -8,11 +8,9 @@ whose batch failed to load.
 import queue
 import threading
 from collections.abc import Callable, Iterator
-from typing import Generic, TypeVar
 
 from diamond.runtime.base.system import waits
 
-T = TypeVar("T")
 # Processes that synchronize every step are at most two steps apart. Reading further
 # ahead lets a process detect a data error while all can still stop at a step for which
 # it has a batch.
@@ -23,7 +21,7 @@ class _ClosedError(BaseException):
     """Ends a call of `produce`, and passes any handler of errors in the data."""
 
 
-class Prefetcher(Generic[T]):
+class Prefetcher[T]:
     """A context manager that iterates over `produce(step)`, computed ahead of time.
 
     If `produce` raises, the iterator yields all earlier items and then re-raises.

@@ -42,7 +42,7 @@ def make_permutation(seed: int, epoch: int, size: int) -> Integers:
     bits, mask = draw_bits(seed, epoch, size), np.uint64(2 ** size.bit_length() - 1)
     keys = bits & ~mask | np.arange(size, dtype=np.uint64)
     keys.sort()
-    order = (keys & mask).view(np.int64)
+    order: Integers = (keys & mask).view(np.int64)
     # Only neighbours that agree in all the higher bits can be out of order.
     if (keys[1:] ^ keys[:-1] <= mask).any():
         order = order[np.argsort(bits[order], kind="stable")]
@@ -117,7 +117,8 @@ def make_fast_permutation(seed: int, stream: int, size: int) -> Integers:
     """
     keys = _draw_keys(seed, stream, size)
     keys.sort()
-    return (keys & np.uint64(2 ** size.bit_length() - 1)).astype(np.int64)
+    order: Integers = (keys & np.uint64(2 ** size.bit_length() - 1)).astype(np.int64)
+    return order
 
 
 def mark_first(seed: int, stream: int, size: int, count: int) -> NDArray[np.bool_]:

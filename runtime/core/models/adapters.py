@@ -17,7 +17,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -43,8 +43,6 @@ from diamond.runtime.core.models.layers import (
     transpose_gradient,
 )
 from diamond.runtime.core.models.token_rows import add_token_rows
-
-M = TypeVar("M", bound=nnx.Module)
 
 
 class Adapter(nnx.Module):
@@ -166,7 +164,7 @@ def _adapt_class(cls: Any) -> Any:
     return type(cls)(cls.__name__, (cls,), members, pytree=is_pytree)
 
 
-def add_adapters(module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
+def add_adapters[M: nnx.Module](module: M, config: Lora | None, rngs: nnx.Rngs) -> M:
     """Attaches an adapter to each target that has a `kernel`, in place.
 
     Args:

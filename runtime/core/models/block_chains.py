@@ -80,7 +80,7 @@ class Chain:
         """The variables of the trace that the blocks compute."""
         return {*self.exits, *(x for _, targets in self.results for x in targets)}
 
-    def select_counters(self, trace: WeightTrace) -> "Chain":
+    def select_counters(self, trace: WeightTrace) -> Chain:
         """Returns the part that carries what no parameter affects, such as a key."""
         inputs = self.shared | {x: atoms[0] for x, atoms in self.own.items()}
         learned = {*self.weights}
@@ -179,7 +179,7 @@ def iter_unrolled(
 
 
 def _match_runs(
-    trace: WeightTrace, runs: list[Run], admitted: Admitted, forms: "_Forms"
+    trace: WeightTrace, runs: list[Run], admitted: Admitted, forms: _Forms
 ) -> Chain:
     gap = min(b.first - a.last for a, b in itertools.pairwise(runs)) - 1
     gap = min(gap, len(trace.steps) - 1 - runs[-1].last)
@@ -229,7 +229,7 @@ def _match_blocks(
     trace: WeightTrace,
     outputs: list[tuple[Atom, ...]],
     admitted: Admitted,
-    forms: "_Forms",
+    forms: _Forms,
 ) -> Chain:
     """Walks back from the blocks' outputs. Each `atoms` has one for every block."""
     chain = Chain(len(outputs[0]) if outputs else 0)

@@ -238,7 +238,7 @@ class TargetLogits:
         zeros = jnp.zeros_like(self.log_probs)
         return LogitSums(zeros, self.log_probs, zeros)
 
-    def average_members(self) -> "TargetLogits":
+    def average_members(self) -> TargetLogits:
         """Averages the probabilities over a leading dim of an ensemble's members."""
         log_sum = jax.nn.logsumexp(self.log_probs, axis=0)
         return TargetLogits(log_sum - math.log(len(self.log_probs)), self.num_classes)

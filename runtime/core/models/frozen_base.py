@@ -8,7 +8,7 @@ does the most harm. `layers/packing.py` of the compiler has the formats.
 import math
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -25,7 +25,6 @@ from diamond.runtime.core.models.blocks import locate_blocks
 from diamond.runtime.core.models.dim_names import read_dim_names
 from diamond.runtime.core.models.layers import Dense, PackedParam
 
-M = TypeVar("M", bound=nnx.Module)
 # These are the names that Diamond, `transformers` and timm give to heads and routers.
 EXACT_LAYERS = {"head", "lm_head", "embed_out", "classifier", "score", "qa_outputs"}
 EXACT_LAYERS |= {"router", "wg"}
@@ -35,7 +34,9 @@ _UNPACKED = "write `base = bf16` with `precision = bf16`"
 _pack = jax.jit(Packing.pack, static_argnums=0)  # Equal kernels share its trace.
 
 
-def narrow_base(module: M, train: Train, axes: ModelAxes = UNSHARDED) -> M:
+def narrow_base[M: nnx.Module](
+    module: M, train: Train, axes: ModelAxes = UNSHARDED
+) -> M:
     """Packs the kernels that `train` asks for, in place, and returns the module.
 
     Args:
@@ -69,7 +70,9 @@ def narrow_base(module: M, train: Train, axes: ModelAxes = UNSHARDED) -> M:
     return pack_base(module, packings, train.precision)
 
 
-def pack_base(module: M, packings: Mapping[str, Packing], precision: str) -> M:
+def pack_base[M: nnx.Module](
+    module: M, packings: Mapping[str, Packing], precision: str
+) -> M:
     """Packs the kernels at some `/`-joined paths, in place, and returns the module."""
     dtype = jnp.dtype(_COMPUTE_DTYPES[precision])
     for keys, kernel in list(nnx.iter_graph(module)):

@@ -212,7 +212,7 @@ def _list_arguments(factory: Any) -> list[inspect.Parameter]:
     try:
         # Inspecting a module class itself would give the signature of NNX's metaclass.
         signature = inspect.signature(factory.__init__ if is_class else factory)
-    except (TypeError, ValueError):  # Some C callables have no signature.
+    except TypeError, ValueError:  # Some C callables have no signature.
         return []
     arguments = list(signature.parameters.values())
     return arguments[1:] if is_class else arguments

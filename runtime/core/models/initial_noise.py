@@ -107,7 +107,7 @@ def _sample_by_shape(key: jax.Array, shapes: Sequence[Shape]) -> list[jax.Array]
 def _samples_alone(key: jax.Array) -> bool:
     """Whether a stage is being initialized, with a key that `_sample_at` can take."""
     is_threefry = jax.random.key_impl(key) == "threefry2x32"
-    is_by_offset = is_threefry and jax.config.jax_threefry_partitionable  # type: ignore[attr-defined]
+    is_by_offset = is_threefry and jax.config.jax_threefry_partitionable
     return bool(is_by_offset and KEEPS_PART.value)
 
 

@@ -12,7 +12,7 @@ compiles several times faster than one sampling operation per weight.
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -36,7 +36,6 @@ from diamond.runtime.core.models.example_keys import sample_uniform_at
 from diamond.runtime.core.models.initial_noise import draw_keys, sample_normal
 
 Dims = tuple[str, ...]
-M = TypeVar("M", bound=nnx.Module)
 # Scales the output layer's initialization, so that the loss starts near ln(classes).
 HEAD_INIT_SCALE = 0.1
 # Rows that a transpose reads at once. A first-level cache holds at least 8 lines whose
@@ -86,7 +85,7 @@ def make_constant_param(
     return nnx.Param(jnp.full(tuple(shape), value, jnp.float32), dims=dims)
 
 
-def init_weights(module: M, rngs: nnx.Rngs) -> M:
+def init_weights[M: nnx.Module](module: M, rngs: nnx.Rngs) -> M:
     """Samples the placeholder weights of a module in place and seeds its dropout.
 
     Args:

@@ -110,7 +110,7 @@ def find_switches(function: Callable[..., Any], num_bound: int = 0) -> Switches:
     """
     try:
         parameters = list(inspect.signature(function).parameters.values())[num_bound:]
-    except (TypeError, ValueError):  # Some C callables have no signature.
+    except TypeError, ValueError:  # Some C callables have no signature.
         return {}
     return {
         each.name: (index if each.kind != each.KEYWORD_ONLY else None, each.default)

@@ -24,7 +24,6 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
-from typing import TypeVar
 
 import numpy as np
 
@@ -43,7 +42,6 @@ from diamond.runtime.core.reference.vectors import (
 Slices = tuple[slice, ...]  # Indexes one shard of one leaf, with a slice per dim.
 DeviceSlices = tuple[Slices, ...]  # One device's shard of every leaf.
 LeafSlices = list[tuple[int, Slices]]  # Pairs of a leaf index and a shard of that leaf.
-S = TypeVar("S")
 TENSOR_DIMS = ("heads", "kv_heads", "mlp", "vocab")
 EXPERT_AXIS = "(expert)"  # No axis of a scheme can have this name.
 
@@ -114,7 +112,7 @@ class ReplicaSharding:
         grid = (*self.grid[:2], self.zero_size // size, size, *self.grid[3:])
         return [[slices[i] for i in group] for group in list_groups(grid, axis=3)]
 
-    def split_by_layer(self, layout: Layout) -> "ReplicaSharding":
+    def split_by_layer(self, layout: Layout) -> ReplicaSharding:
         """Returns a sharding that only splits stacked blocks into single layers."""
         for path, shape in zip(layout.paths, layout.shapes, strict=True):
             if self.dims.get(path, ())[:1] == ("layers",):
@@ -178,7 +176,7 @@ class ReplicaSharding:
 UNSHARDED = ReplicaSharding()
 
 
-def find_strategy(scheme: Scheme, cls: type[S]) -> S | None:
+def find_strategy[S](scheme: Scheme, cls: type[S]) -> S | None:
     """Returns the settings of the strategy `cls`, e.g. `Zero`, or None if unused."""
     strategies = (clause.strategy for clause in scheme.parallelism)
     return next((config for config in strategies if isinstance(config, cls)), None)

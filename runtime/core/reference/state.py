@@ -63,7 +63,7 @@ class ReferenceState(NamedTuple):
         """Each member's parameters as a newly allocated `[num_params]` vector."""
         return [flatten(x) for x in self.params]
 
-    def with_flat_params(self, vectors: Sequence[Vector]) -> "ReferenceState":
+    def with_flat_params(self, vectors: Sequence[Vector]) -> ReferenceState:
         """Returns a copy whose parameters are unpacked from one vector per member."""
         pairs = zip(vectors, self.params, strict=True)
         return self._replace(params=tuple(unflatten(x, like) for x, like in pairs))
@@ -74,7 +74,7 @@ class ReferenceState(NamedTuple):
 
     def with_rule_states(
         self, axis: ReplicaAxis, states: Sequence[Any]
-    ) -> "ReferenceState":
+    ) -> ReferenceState:
         """Returns a copy in which `rule_states(axis)` is `states`."""
         path = axis.index, axis.agreement_at(self.step).rule_index
         return self._replace(rules=_set_nested(self.rules, path, tuple(states)))
@@ -86,7 +86,7 @@ class ReferenceState(NamedTuple):
 
     def with_codec_states(
         self, axis: ReplicaAxis, fragment_index: int, states: Sequence[Any]
-    ) -> "ReferenceState":
+    ) -> ReferenceState:
         """Returns a copy in which `codec_states(axis, fragment_index)` is `states`."""
         slot = axis.agreement_at(self.step).codec_state_index
         path = axis.index, slot, fragment_index
@@ -98,7 +98,7 @@ class ReferenceState(NamedTuple):
 
     def with_push_sum_states(
         self, axis: ReplicaAxis, states: Sequence[Any]
-    ) -> "ReferenceState":
+    ) -> ReferenceState:
         """Returns a copy in which `push_sum_states(axis)` is `states`."""
         path = axis.index, axis.agreement_at(self.step).index
         return self._replace(push_sums=_set_nested(self.push_sums, path, tuple(states)))

@@ -37,7 +37,7 @@ class Layout(NamedTuple):
     paths: tuple[str, ...]  # Dict keys joined by "/".
     shapes: tuple[tuple[int, ...], ...]
 
-    def select(self, indices: LeafIndices) -> "Layout":
+    def select(self, indices: LeafIndices) -> Layout:
         """Returns the layout restricted to the leaves at `indices`."""
         paths = tuple(self.paths[k] for k in indices)
         return Layout(paths, tuple(self.shapes[k] for k in indices))

@@ -14,7 +14,7 @@ optimizers, are refused.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import jax
 import jax.numpy as jnp
@@ -37,7 +37,7 @@ from diamond.dsl.vocabulary.queries.groups import find_group
 from diamond.dsl.vocabulary.training import Call, Group, Train
 from diamond.runtime.core.models import FunctionalModule
 
-Optimizer: TypeAlias = optax.GradientTransformation
+type Optimizer = optax.GradientTransformation
 
 
 class ParamGroups:
@@ -133,7 +133,7 @@ class ParamGroups:
             updates, state = optimizer.update(gradients, state, params)
             return jax.tree.map_with_path(scale, updates), state
 
-        return Optimizer(init, update)
+        return optax.GradientTransformation(init, update)
 
     def describe(self) -> str:
         """Returns the lines of `diamondc explain` that list each group's parameters."""

@@ -58,7 +58,7 @@ class StudyRows(Rows):
     min_rows: int = 1
     withheld: Mapping[str, NDArray[Any]] = MappingProxyType({})
 
-    def with_features(self, x: NDArray[Any]) -> "StudyRows":
+    def with_features(self, x: NDArray[Any]) -> StudyRows:
         """Returns the same rows with other features."""
         rows = StudyRows(x, self.y, self.weights)
         rows.roles, rows.min_rows = self.roles, self.min_rows

@@ -6,7 +6,7 @@ compilation runs under `jax.eval_shape`.
 
 import re
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 from flax import nnx
@@ -14,8 +14,6 @@ from flax import nnx
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import Params, Task, trace_init
 from diamond.runtime.core.models.functional import ModuleFactory, select_submodule
-
-T = TypeVar("T")
 
 
 def trace_model_state(task: Task) -> Params:
@@ -32,7 +30,7 @@ def find_unbound_axis(error: BaseException) -> str | None:
     return found[1] if found else None
 
 
-def inspect_module(model: nnx.Module | ModuleFactory, read: Callable[[Any], T]) -> T:
+def inspect_module[T](model: nnx.Module | ModuleFactory, read: Callable[[Any], T]) -> T:
     """Returns `read(module)`, building the module abstractly if necessary.
 
     Args:

@@ -61,7 +61,7 @@ def trace_schedule(
         try:
             numbers = dict(record[ROUND_KEY]["numbers"][member])
             source = record[ROUND_KEY]["sources"][member] if first_step > 1 else None
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             break  # The log is damaged, so the earlier stages are unknown.
         if first_step <= last_step and source != member:
             steps = {"first_step": first_step, "last_step": last_step}

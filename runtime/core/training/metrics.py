@@ -28,7 +28,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import NoneType
-from typing import Any, BinaryIO, TypeAlias, TypeGuard
+from typing import Any, BinaryIO, TypeGuard
 
 from diamond.dsl.vocabulary.evaluation import REPLICA_DISTANCE
 from diamond.runtime.base.storage import files
@@ -59,7 +59,7 @@ NOT_CONVERGED = as_warning(
 )
 Metrics = dict[str, float]
 Record = dict[str, Any]
-MetricsCallback: TypeAlias = Callable[[dict[str, float], int], object]
+type MetricsCallback = Callable[[dict[str, float], int], object]
 """A callback `(metrics, step)`, such as `wandb.log` or `mlflow.log_metrics`."""
 
 
@@ -161,7 +161,7 @@ class MetricsLog:
             self.restart_step = record["step"]
         self.evaluations |= extract_evaluations([record])
 
-    def __enter__(self) -> "MetricsLog":
+    def __enter__(self) -> MetricsLog:
         return self
 
     def __exit__(self, *exception: object) -> None:

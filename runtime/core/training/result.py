@@ -54,7 +54,7 @@ class TrainingResult:
     checkpoint: Path
     best_step: int | None = None
     best_metrics: dict[str, float] = field(default_factory=dict)
-    student: "TrainingResult | None" = None
+    student: TrainingResult | None = None
     sites: tuple[dict[str, float], ...] = ()
     program: InitVar[Program | None] = None
     member: int | None = None
@@ -77,7 +77,7 @@ class TrainingResult:
             state = vars(TrainingResult(**dict(zip(names, state, strict=False))))
         vars(self).update(state)
 
-    def __copy__(self) -> "TrainingResult":
+    def __copy__(self) -> TrainingResult:
         return replace(self)  # Unlike `__getstate__`, this keeps the program.
 
     def load_model(self, member: int | None = None) -> Any:

@@ -68,15 +68,15 @@ class Method:
     scheme or other data, so each function gets the session.
     """
 
-    def find_step_shapes(self, session: "Session") -> Shapes:
+    def find_step_shapes(self, session: Session) -> Shapes:
         """Returns the shapes of a batch, as a step reads them."""
         return session.data.example_shapes()
 
-    def find_row_shapes(self, session: "Session") -> Shapes:
+    def find_row_shapes(self, session: Session) -> Shapes:
         """Returns the shapes of a batch of examples, as an evaluation reads them."""
         return session.data.example_shapes()
 
-    def count_examples(self, session: "Session") -> int:
+    def count_examples(self, session: Session) -> int:
         """Returns the number of examples that a step trains on."""
         return session.plan.batch
 
@@ -84,7 +84,7 @@ class Method:
         """Returns the plan of a whole step, given that of its compiled part."""
         return plan
 
-    def wrap(self, session: "Session", engine: Any, note: LogFn) -> Any:
+    def wrap(self, session: Session, engine: Any, note: LogFn) -> Any:
         """Adds to a `Backend` what the method does on the host, around each step."""
         return engine
 
@@ -92,7 +92,7 @@ class Method:
         """Returns the first section of `diamondc explain`."""
         return explain(plan, transport)
 
-    def describe_promise(self, session: "Session") -> str:
+    def describe_promise(self, session: Session) -> str:
         """Returns a section on what the method guarantees, if anything."""
         return ""
 
@@ -159,7 +159,7 @@ class Session:
     peers: Peers = ALONE
     engine: str | None = None
     has_twins: bool = False
-    student: "Session | None" = None
+    student: Session | None = None
     user_parts: Mapping[str, str] = field(default_factory=dict)
     inputs: Mapping[str, Any] = field(default_factory=dict)
     counts_epochs: bool = False

@@ -47,7 +47,7 @@ class SignalListener:
         self._previous_handlers: dict[int, Any] = {}
 
     @contextlib.contextmanager
-    def listen(self) -> Iterator["SignalListener"]:
+    def listen(self) -> Iterator[SignalListener]:
         """Installs the signal handlers for the duration of the `with` block."""
         if threading.current_thread() is not threading.main_thread():
             yield self  # Only the main thread may install handlers.

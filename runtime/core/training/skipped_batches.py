@@ -72,7 +72,7 @@ class SkippedBatches:
         return index
 
     @classmethod
-    def from_meta(cls, meta: Mapping[str, Any]) -> "SkippedBatches":
+    def from_meta(cls, meta: Mapping[str, Any]) -> SkippedBatches:
         """Reads the indices from checkpoint metadata, ignoring malformed entries."""
         indices = meta.get(_META_KEY)
         if not isinstance(indices, list | tuple):

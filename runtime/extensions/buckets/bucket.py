@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.bucket_paths import PIECE_BYTES, is_plain_name
@@ -45,7 +45,6 @@ MAX_DELETIONS = {"s3": 1000, "gs": 10}
 NUM_TRIES = 8  # A request that obstore must not repeat is tried this often.
 # S3 identifies an object's version by the field `e_tag`, and Google by `version`.
 Version = dict[str, str | None]
-T = TypeVar("T")
 
 
 class Entry(NamedTuple):
@@ -192,7 +191,7 @@ class Bucket:
         for start in range(0, len(names), size):
             delete_batch(names[start : start + size])
 
-    def _request(
+    def _request[T](
         self,
         verb: str,
         send: Callable[[Any], T],

@@ -41,7 +41,7 @@ def open_remote(root: Path, scheme: Scheme, note: NoteFn) -> Remote:
                 # that have failed take turns, or they could all time out again.
                 gate = single_slot
                 time.sleep(RETRY_SECONDS)
-            except (ConflictError, MissingError):
+            except ConflictError, MissingError:
                 raise DataError(
                     f"{bucket.url}/{name} has been replaced or deleted during the run: "
                     "restore it, and repeat the command"

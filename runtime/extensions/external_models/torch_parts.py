@@ -76,7 +76,7 @@ class Outputs(dict[str, Any]):
         return [(jax.tree_util.DictKey(k), x) for k, x in self.items()], tuple(self)
 
     @classmethod
-    def tree_unflatten(cls, names: Any, values: Any) -> "Outputs":
+    def tree_unflatten(cls, names: Any, values: Any) -> Outputs:
         """Inverts `tree_flatten_with_keys`."""
         return cls(zip(names, values, strict=True))
 

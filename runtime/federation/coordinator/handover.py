@@ -210,7 +210,7 @@ class Handover:
         """Keeps the JSON that ends an upload, or drops its site and returns False."""
         try:
             check_type(dict, parse_json(text := model.arrays[-1].tobytes()))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             self.gateway.drop(connection, "sent a model with malformed preprocessing")
             return False
         self._inputs.append(text)

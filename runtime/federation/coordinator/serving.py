@@ -9,7 +9,7 @@ import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any
 
 from diamond.compiler.program.program import Program
 from diamond.dsl.needs import Option
@@ -43,7 +43,7 @@ from diamond.runtime.federation.copies.recut import plan_recut
 from diamond.runtime.federation.messages.protocol import SUMMARY
 from diamond.runtime.federation.replicas.spec import ReplicaSpec, plan_replicas
 from diamond.runtime.federation.spec.check import check_site_scheme
-from diamond.runtime.federation.spec.run_spec import SpecT
+from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.spec.summaries import make_stand_in
 from diamond.runtime.federation.stages.readers import describe_readers
 from diamond.runtime.federation.stages.spec import PipelineSpec, plan_stages
@@ -54,7 +54,7 @@ from diamond.runtime.federation.state.record import Record, read_record
 from diamond.runtime.federation.state.row_length import resize_rows
 
 
-def choose_serving(scheme: Scheme, num_hosts: int | None = None) -> "Serving[Any]":
+def choose_serving(scheme: Scheme, num_hosts: int | None = None) -> Serving[Any]:
     """Returns how a scheme is served to `num_hosts` sites, or by default.
 
     Raises:
@@ -70,7 +70,7 @@ def recall_hosts(scheme: Scheme, run_dir: Path) -> int | None:
     return read_record(run_dir).hosts if _find_inner_pipeline(scheme) else None
 
 
-class Serving(ABC, Generic[SpecT]):
+class Serving[SpecT: RunSpec](ABC):
     """The parts of a coordinator that depend on what its sites are.
 
     Attributes:
@@ -115,7 +115,7 @@ class Serving(ABC, Generic[SpecT]):
     def plan(self, record: Record, root: Path, run_dir: Path, note: LogFn) -> SpecT:
         """Plans the spec on made-up data, with the shapes that the record has."""
 
-    def recut(
+    def recut(  # noqa: B027
         self, spec: SpecT, record: Record, accepted: AcceptedLosses, note: LogFn
     ) -> None:
         """Chooses the start of a run whose sites now hold other parts of the model."""
@@ -171,7 +171,7 @@ class ReplicaServing(Serving[ReplicaSpec]):
             return None
         try:
             check_site_scheme(self.scheme, inner.num_hosts)
-        except (InvalidSchemeError, SetupError):
+        except InvalidSchemeError, SetupError:
             return None
         return (
             "each site holds a whole pipeline on its own devices; to give each stage "

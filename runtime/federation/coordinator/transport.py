@@ -22,7 +22,7 @@ from abc import ABC, abstractmethod
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.actors.coordination import LogEventFn
@@ -50,7 +50,7 @@ from diamond.runtime.federation.messages.site_connection import (
     SiteConnection,
     list_holdings,
 )
-from diamond.runtime.federation.spec.run_spec import SpecT
+from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.state.record_backup import BackupSource
 from diamond.runtime.federation.state.saved_work import index_holders
 
@@ -85,10 +85,7 @@ class Member:
     asked_at: float = math.inf
 
 
-MemberT = TypeVar("MemberT", bound=Member)
-
-
-class SiteTransport(ABC, Generic[SpecT, MemberT]):
+class SiteTransport[SpecT: RunSpec, MemberT: Member](ABC):
     """Carries the messages of the rounds between the sites and their coordinator.
 
     A site that reconnects counts as a new member. A member's id is
@@ -164,7 +161,7 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
 
         return Teams(self._config, make_rounds, log_and_check)
 
-    def start(self, member: int) -> None:
+    def start(self, member: int) -> None:  # noqa: B027
         """Does nothing, since a site starts itself."""
 
     @contextlib.contextmanager
@@ -172,7 +169,7 @@ class SiteTransport(ABC, Generic[SpecT, MemberT]):
         """Ends any work in the background along with the block that trains."""
         yield
 
-    def prepare_pause(self, is_hurried: Callable[[], bool]) -> None:
+    def prepare_pause(self, is_hurried: Callable[[], bool]) -> None:  # noqa: B027
         """Gets what is still needed of the `leaver`, once all sites have saved."""
 
     def list_final_steps(self) -> list[int]:

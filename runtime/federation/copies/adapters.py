@@ -134,7 +134,7 @@ class AdapterStore:
             about = parse_json(message.arrays[-1].tobytes())
             inputs = check_type(dict, about["inputs"])
             digests = check_type(dict, about["base"])
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             refuse("the use of malformed preprocessing")
         is_whole = self._spec.shards.by_parameter.keys() <= digests.keys()
         are_texts = all(isinstance(digest, str) for digest in digests.values())

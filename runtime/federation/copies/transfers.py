@@ -198,7 +198,7 @@ class Upload(Transfer):
 def _parse_inputs(octets: Array) -> dict[str, Any]:
     try:
         return check_type(dict, parse_json(octets.tobytes()))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise packing.DamagedTransferError("its preprocessing is malformed") from None
 
 

@@ -6,7 +6,7 @@ and the site's audit log keeps it. The list is also stored with the checkpoints.
 """
 
 from collections.abc import Collection, Sequence
-from typing import Generic, NamedTuple
+from typing import NamedTuple
 
 from diamond.compiler.step.task import SKIPPED, SQUARED_NORM
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
@@ -45,13 +45,13 @@ from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.spec.check import find_served_pipeline
 from diamond.runtime.federation.spec.inputs import encode_inputs, name_inputs
 from diamond.runtime.federation.spec.own_code import list_code_disclosures
-from diamond.runtime.federation.spec.run_spec import SpecT, count_bytes
+from diamond.runtime.federation.spec.run_spec import RunSpec, count_bytes
 from diamond.runtime.federation.stages.spec import PipelineSpec
 
 MIN_LISTED_BYTES = 2**14
 
 
-class Preview(NamedTuple, Generic[SpecT]):
+class Preview[SpecT: RunSpec](NamedTuple):
     """A site's data, and the run as it is planned before the site agrees to it."""
 
     data: Dataset

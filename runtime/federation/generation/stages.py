@@ -46,7 +46,7 @@ def generates_text(session: Session) -> bool:
     return isinstance(scheme.model, Transformer)
 
 
-def open_stage_decoder(job: StageJob) -> "StageDecoder":
+def open_stage_decoder(job: StageJob) -> StageDecoder:
     """Returns the decoder of a pipeline that `generates_text`. Nothing is traced."""
     session = job.session
     config = session.scheme.model

@@ -470,7 +470,7 @@ class Authority:
         try:
             with wrap_os_errors(f"{self._folder / name} cannot be read"):
                 yield
-        except (ValueError, TypeError, KeyError):
+        except ValueError, TypeError, KeyError:
             raise SetupError(
                 f"{self._folder / name} is damaged: restore it, or delete "
                 f"{KEY_FILE} and {LIST_FILE} there, start `diamondc serve`, invite "

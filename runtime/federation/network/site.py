@@ -187,7 +187,7 @@ def _load_or_generate_key(path: Path) -> certificates.PrivateKey:
     try:
         pem = files.read_regular(path.parent, path.name, MAX_PEM_BYTES)
         return certificates.decode_key(pem)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise SetupError(
             f"{path} is damaged: restore it, or ask for a new invitation, and use that "
             "with the same --out"

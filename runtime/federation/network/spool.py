@@ -73,7 +73,7 @@ class Spool:
             try:
                 with file or contextlib.nullcontext():
                     yield file
-            except (ConnectionError, TimeoutError):  # These come from the link.
+            except ConnectionError, TimeoutError:  # These come from the link.
                 raise
             except OSError as error:
                 self._has_failed = True

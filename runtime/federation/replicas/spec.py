@@ -58,7 +58,7 @@ def plan_replicas(
     *,
     is_traced: bool,
     rules: Rules = CURRENT,
-) -> "ReplicaSpec":
+) -> ReplicaSpec:
     """Plans a scheme for opened data, and returns the spec.
 
     The coordinator passes `is_traced`. It only traces the steps to learn their shapes,

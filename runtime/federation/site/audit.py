@@ -62,7 +62,7 @@ class AuditLog:
         """Records a message that is about to leave."""
         list(self.record(message))
 
-    def record(self, message: Message, to: str = "") -> Generator[None, None, None]:
+    def record(self, message: Message, to: str = "") -> Generator[None]:
         """Does the same on the thread that iterates, and pauses after each piece.
 
         `to` names the recipient, as in "site 2", unless that is the coordinator.

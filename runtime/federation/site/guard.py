@@ -14,7 +14,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from statistics import fmean
-from typing import Generic
 
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.vocabulary import Policy
@@ -32,7 +31,7 @@ from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.expectations import MAX_NUMBER, shorten_saved
 from diamond.runtime.federation.messages.protocol import refuse, require
-from diamond.runtime.federation.spec.run_spec import SpecT
+from diamond.runtime.federation.spec.run_spec import RunSpec
 
 MAX_METRIC_NAMES_LENGTH = 2**16  # This limits all names of an evaluation together.
 
@@ -52,7 +51,7 @@ def receive_answer(link: Link) -> protocol.Gathered:
     return answer
 
 
-class GuardedLink(ABC, Generic[SpecT]):
+class GuardedLink[SpecT: RunSpec](ABC):
     """A `Link` whose `receive` raises `PolicyError` in place of a wrong instruction.
 
     Args:

@@ -224,7 +224,7 @@ class _Site:
         if not self._state.take_offer(offer, spec):
             self._training = None
 
-    def _prepare(self, link: Link, rules: Rules) -> "ReplicaSite | StageSite":
+    def _prepare(self, link: Link, rules: Rules) -> ReplicaSite | StageSite:
         """Agrees on the spec, and compiles the site's part in it."""
         state = self._state
         site = self._state.identity.site
@@ -236,7 +236,7 @@ class _Site:
         require(site < num_sites, f"a scheme that has no site {site}")
         try:
             sizes = parse_sizes(state.offer.sizes or [])
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             refuse("batches of malformed sizes")
         # A coordinator that could move a site's batches by a row could compare updates
         # that differ in that row, which a policy is there to prevent.

@@ -106,7 +106,7 @@ class MeteredLink:
         self.last_instruction: dict[str, Any] = {}
         self._lock = threading.Lock()
         # This writes the latest line that has been left to the connection's thread.
-        self._line: Generator[None, None, None] | None = None
+        self._line: Generator[None] | None = None
 
     @property
     def num_bytes(self) -> int:

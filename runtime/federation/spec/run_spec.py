@@ -10,7 +10,7 @@ import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 import jax
 import numpy as np
@@ -126,6 +126,3 @@ class RunSpec(ABC):
     def count_wire_bytes(self) -> dict[str, float]:
         """Returns the most bytes that a device sends in a step, by axis."""
         return self.session.plan.wire_bytes()
-
-
-SpecT = TypeVar("SpecT", bound=RunSpec)

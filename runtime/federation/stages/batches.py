@@ -152,7 +152,7 @@ def check_description(value: Any) -> None:
             is_sound &= all(type(x) is str for x in (*digests, value["encoding"]))
         if (count := value.get("evaluated")) is not None:
             is_sound &= len(value["named"]) <= check_count(count) <= num_held_out
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         is_sound = False
     if not is_sound:
         raise ValueError("sent a malformed description of the data")

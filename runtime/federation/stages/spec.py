@@ -94,7 +94,7 @@ def plan_stages(
     own: Dataset | None = None,
     is_traced: bool = False,
     rules: Rules = CURRENT,
-) -> "PipelineSpec":
+) -> PipelineSpec:
     """Plans a pipeline for the described data, and returns the spec.
 
     Args:

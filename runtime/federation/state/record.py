@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, NotRequired, TypedDict, TypeVar, get_type_hints
+from typing import Any, NamedTuple, NotRequired, TypedDict, get_type_hints
 
 from diamond.runtime.actors.messages import from_json
 from diamond.runtime.base.storage import files
@@ -36,7 +36,6 @@ from diamond.runtime.federation.state.timeline import MAX_STARTS, Timeline
 SITE_FILE = "site.json"
 MAX_SITE_BYTES = 2**24
 CHANGE = "site {site} {what}, which counts from step {step:,} on"
-T = TypeVar("T")
 
 
 class DamagedFileError(SetupError):
@@ -389,7 +388,7 @@ def _write(run_dir: Path, name: str, state: Record | SiteFile) -> None:
         files.write_atomic(path.parent, path.name, json.dumps(content).encode())
 
 
-def _read(
+def _read[T](
     run_dir: Path, name: str, make: Callable[..., T], max_bytes: int, remedy: str
 ) -> T:
     """Returns `make(**content)` of the file `name`, or `make()` if there is none.

@@ -187,7 +187,8 @@ class BackupSource:
             and "evaluations" in delta
             and evaluations[: len(earlier)] == earlier
         ):
-            delta[_LATER] = delta.pop("evaluations")[len(earlier) :]
+            later: Any = delta.pop("evaluations")
+            delta[_LATER] = later[len(earlier) :]
         if not delta:
             return None
         backup["time"] = delta["time"] = time.time()

@@ -21,7 +21,7 @@ class Timeline(NamedTuple):
     revision: int
     starts: tuple[TrainingStart, ...]
 
-    def includes(self, other: "Timeline") -> bool:
+    def includes(self, other: Timeline) -> bool:
         """Returns whether `other` is this version, or one that has led to it.
 
         Example:

@@ -316,7 +316,7 @@ class Pricer:
         if hosted := find_planned_stages(scheme, self._engine):
             try:
                 return self._lay_out_stages(hosted, values, may_scale)
-            except (SchemeError, InvalidSchemeError, ValueError):
+            except SchemeError, InvalidSchemeError, ValueError:
                 # A model that cannot be cut into programs may still run as one.
                 if self._engine == "actors":
                     raise

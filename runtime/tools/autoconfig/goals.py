@@ -34,7 +34,7 @@ class Goal(NamedTuple):
     is_direct: bool = False
     takes_first_fit: bool = False
 
-    def with_budget(self, text: str) -> "Goal":
+    def with_budget(self, text: str) -> Goal:
         """Returns the goal with one more limit.
 
         Raises:

@@ -117,7 +117,7 @@ def find_offer(
         change = [changes[name]] if name in changes else []
         try:
             other = search_with([*change, *layout])
-        except (SchemeError, InvalidSchemeError, DataError):
+        except SchemeError, InvalidSchemeError, DataError:
             continue  # Another setting of the file rules the change out.
         [candidate] = other.choose(other.list_candidates())
         run = other.get_run(candidate)

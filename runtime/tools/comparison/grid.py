@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from diamond.compiler.cost.machine import Engine, Machine
 from diamond.dsl.diagnostics.diagnostic import SchemeError
@@ -46,7 +46,6 @@ from diamond.runtime.tools.comparison.variants import (
     never_exchanges,
 )
 
-MeasuresT = TypeVar("MeasuresT", Measures, FinalMeasures)
 FindMachine = Callable[[Scheme, LogFn], Machine | None]
 
 
@@ -66,7 +65,7 @@ class Refusal(NamedTuple):
     reason: str
 
 
-class Row(NamedTuple, Generic[MeasuresT]):
+class Row[MeasuresT: (Measures, FinalMeasures)](NamedTuple):
     """A variant's result."""
 
     variant: Variant

@@ -136,7 +136,7 @@ def hash_plugins(plugins: Sequence[str]) -> PluginDigests:
 def _hash_statements(path: Path) -> str:
     try:
         tree = ast.parse(path.read_bytes())
-    except (OSError, SyntaxError, ValueError):  # It may be a compiled module.
+    except OSError, SyntaxError, ValueError:  # It may be a compiled module.
         return hash_files([path])
     for node in ast.walk(tree):
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef):

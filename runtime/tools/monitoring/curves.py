@@ -65,7 +65,7 @@ class Curve:
     held_out: list[Point]
     best_step: int | None
     metrics: tuple[str, ...]
-    parts: tuple["Curve", ...] = ()
+    parts: tuple[Curve, ...] = ()
 
     @property
     def points(self) -> list[Point]:
@@ -166,6 +166,6 @@ def _read_keep(run: RunDirectory, step: int) -> Best | None:
             if isinstance(setting, Setting) and setting.name.text == "keep"
         ]
         keep = parse_term("keep", text[spans[0].start : spans[0].stop])
-    except (OSError, ValueError, LookupError, TypeError, SchemeError):
+    except OSError, ValueError, LookupError, TypeError, SchemeError:
         return None
     return keep if isinstance(keep, Best) else None

@@ -94,7 +94,7 @@ def read_group(run_dir: Path) -> GroupStatus | None:
         sites = [_read_site(i, names.get(str(i)), row) for i, row in enumerate(rows)]
         out = _list_replicas_out(sites, presence["least"])
         pace = _find_pace([x for x in sites if x.replica not in out], rows)
-    except (LookupError, TypeError, ValueError, ArithmeticError):
+    except LookupError, TypeError, ValueError, ArithmeticError:
         return None
     for site in sites:
         # Such a site is in the middle of a step, which it cannot finish for now.

@@ -413,7 +413,7 @@ def _read_saved_length(run: RunDirectory, step: int) -> int | None:
     """Returns the planned steps from a checkpoint, for a `run.json` that lacks them."""
     try:
         return check_type(int, run.peek_at_meta(step)["steps"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 
@@ -421,7 +421,7 @@ def _read_stop_rule(info: Record) -> Patience | None:
     """Returns the early-stopping rule recorded in `run.json`, if any."""
     try:
         stop = parse_term("stop", info["stop"])
-    except (KeyError, TypeError, SchemeError):
+    except KeyError, TypeError, SchemeError:
         # The run has no such rule, or one that this version cannot read.
         return None
     return stop if isinstance(stop, Patience) else None

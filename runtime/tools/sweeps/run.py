@@ -11,6 +11,7 @@ import math
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Any
 
 from diamond.compiler.backend.compat import limit_optimization
 from diamond.dsl.syntax.tree_builder import parse_number
@@ -100,7 +101,8 @@ def open_best(search: Search) -> TrainingResult | None:
     """
     peers = search.options.peers
     rows = peers.run_on_first(lambda: [trial.to_json() for trial in search.trials])
-    search.trials = [Trial(**row | {"points": dict(row["points"])}) for row in rows]
+    fields: list[dict[str, Any]] = [x | {"points": dict(x["points"])} for x in rows]
+    search.trials = [Trial(**own) for own in fields]
     if (best := search.best) is None:
         return None
     with keep_precision():

@@ -76,6 +76,6 @@ def read_trial(data: Any, paths: set[str]) -> Trial | None:
             and trial.status in get_args(Status)
             and (lacks_value or math.isfinite(data["value"]))
         )
-    except (TypeError, ValueError, KeyError, AttributeError, OverflowError):
+    except TypeError, ValueError, KeyError, AttributeError, OverflowError:
         return None
     return trial if is_whole else None

@@ -93,7 +93,11 @@ def test_each_block_has_its_own_weight_and_a_narrow_cut_is_worth_some_time():
     load = balance.weigh_work(3, 2, work)
 
     def time(counts):
-        return max(map(load, range(3), counts, itertools.accumulate((0, *counts))))
+        return max(
+            map(
+                load, range(3), counts, itertools.accumulate((0, *counts)), strict=False
+            )
+        )
 
     cuts = [(a, b - a, 9 - b) for a, b in itertools.combinations(range(1, 9), 2)]
     assert balance.balance_unlike(3, load, [8] * 9) == min(cuts, key=time) == (1, 5, 3)

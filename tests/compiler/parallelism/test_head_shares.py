@@ -98,7 +98,7 @@ def test_each_device_gets_the_key_heads_of_its_queries_and_no_more():
             {query // per_key for query in queries[rank * length :][:length]}
             for rank in range(size)
         ]
-        assert all(map(set.issubset, needed, heads.kv_heads.tolist()))
+        assert all(map(set.issubset, needed, heads.kv_heads.tolist(), strict=True))
         assert heads.kv_heads.shape == (size, max(map(len, needed)))
         assert set(heads.kv_heads.ravel()) == set(range(kv_heads))
 

@@ -71,7 +71,9 @@ def test_a_coded_group_needs_one_of_its_islands() -> None:
         "replicas.host.redundancy=coded",
         "hardware.interruptions.every=5 min",
     )["islands"]
-    assert cost.useful_time[10] == pytest.approx(mean(map(max, *group)), abs=0.01)
+    assert cost.useful_time[10] == pytest.approx(
+        mean(map(max, *group, strict=True)), abs=0.01
+    )
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,9 @@ def test_copies_are_equal_when_they_have_met_and_differ_in_between(program) -> N
     for step in range(9):
         state, _ = program.step(state, tiny_batch(step))
         first, other = (program.member_params(state, m) for m in (0, 2))
-        same = all(map(np.array_equal, *map(jax.tree.leaves, (first, other))))
+        same = all(
+            map(np.array_equal, *map(jax.tree.leaves, (first, other)), strict=True)
+        )
         assert same == (step < 3 or step in (5, 8))
 
 
@@ -68,7 +70,7 @@ def test_programs_of_a_task_draw_first_parameters_with_one_function() -> None:
 def test_same_key_and_batches_give_the_same_bits(program) -> None:
     first, _ = _run(program, program.init(jax.random.key(7)), 7)
     again, _ = _run(program, program.init(jax.random.key(7)), 7)
-    assert all(map(np.array_equal, _leaves(first), _leaves(again)))
+    assert all(map(np.array_equal, _leaves(first), _leaves(again), strict=True))
 
 
 def test_a_state_taken_to_the_host_and_back_goes_on_bit_for_bit(program) -> None:
@@ -81,7 +83,7 @@ def test_a_state_taken_to_the_host_and_back_goes_on_bit_for_bit(program) -> None
         program.abstract_state._replace(step=None),
     )
     resumed, _ = _run(program, placed._replace(step=host.step), 3)
-    assert all(map(np.array_equal, _leaves(straight), _leaves(resumed)))
+    assert all(map(np.array_equal, _leaves(straight), _leaves(resumed), strict=True))
 
 
 def test_no_step_compiles_twice(program) -> None:

@@ -63,7 +63,7 @@ def test_states_are_left_alone_between_meetings() -> None:
     kept = _optimizer(_program((4, Local(3), NONE)), 2)
     for state in ("average", "reset"):
         found = _optimizer(_program((4, Local(3, state=state), NONE)), 2)
-        assert all(map(np.array_equal, found, kept))
+        assert all(map(np.array_equal, found, kept, strict=True))
 
 
 def test_states_begin_afresh_when_the_copies_meet() -> None:
@@ -88,7 +88,9 @@ def test_copies_stay_equal_when_they_are_synchronous_again(state, inside) -> Non
         copies = [
             jax.tree.leaves(program.member_params(run, member)) for member in (0, last)
         ]
-        assert all(map(np.array_equal, *copies)) == (step in (1, 3, 4, 5, 6, 7))
+        assert all(map(np.array_equal, *copies, strict=True)) == (
+            step in (1, 3, 4, 5, 6, 7)
+        )
     for leaf in jax.tree.leaves(run.optimizer):
         assert (np.asarray(leaf) == np.asarray(leaf)[:1]).all()
 

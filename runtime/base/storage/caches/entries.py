@@ -12,7 +12,7 @@ import json
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.caches import inventory, rule
@@ -24,12 +24,11 @@ from diamond.runtime.base.storage.caches.seals import (
 )
 from diamond.runtime.base.system.notes import NoteFn
 
-T = TypeVar("T")
 # A table may have thousands of files, so each place is searched for stale entries once.
 _searched: set[Path] = set()
 
 
-def load_entry(
+def load_entry[T](
     root: Path,
     kind: str,
     purpose: object,

@@ -161,9 +161,7 @@ class TextEncoder:
         }
         self.key += "" if is_old else repr(self.settings)
 
-    def encode_files(
-        self, paths: Sequence[Path], skip: int
-    ) -> Generator[Encoded, None, None]:
+    def encode_files(self, paths: Sequence[Path], skip: int) -> Generator[Encoded]:
         """Yields the files' batches, except for the first `skip`."""
         seen = ""  # See `_follow`.
         for number, batch in enumerate(self._iter_batches(paths)):

@@ -89,7 +89,7 @@ class SourcePlace(NamedTuple):
     streams: tuple[StreamPlace, ...]
 
     @classmethod
-    def from_json(cls, fields: Mapping[str, Any]) -> "SourcePlace":
+    def from_json(cls, fields: Mapping[str, Any]) -> SourcePlace:
         """Reads what `to_json` has returned."""
         return cls(
             name=fields["name"],

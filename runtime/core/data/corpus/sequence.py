@@ -97,7 +97,7 @@ class TokenSpan:
     def __len__(self) -> int:
         return self.size
 
-    def __getitem__(self, part: slice) -> "TokenSpan":
+    def __getitem__(self, part: slice) -> TokenSpan:
         start, stop, _ = part.indices(self.size)
         offset = self.offset + start * self.dtype.itemsize
         return replace(self, offset=offset, size=stop - start)
@@ -119,7 +119,7 @@ class TokenSequence:
     def __len__(self) -> int:
         return self._starts[-1]
 
-    def __getitem__(self, part: slice) -> "TokenSequence":
+    def __getitem__(self, part: slice) -> TokenSequence:
         start, stop, _ = part.indices(len(self))
         first = bisect.bisect_right(self._starts, start) - 1
         indices = range(first, bisect.bisect_left(self._starts, stop))

@@ -26,7 +26,7 @@ import stat
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -64,7 +64,6 @@ MIN_REPORTED_BYTES = 2**16
 # For each kind of thing that an encoder counts, such as records without text, a tally
 # has the count and the first case: the index of its file, and a text such as `line 3`.
 Tally = dict[str, tuple[int, int, str]]
-T = TypeVar("T")
 
 
 class Encoded(NamedTuple):
@@ -89,9 +88,7 @@ class Encoder(Protocol):
     key: str
     dtype: np.dtype[Any]
 
-    def encode_files(
-        self, paths: Sequence[Path], skip: int
-    ) -> Generator[Encoded, None, None]:
+    def encode_files(self, paths: Sequence[Path], skip: int) -> Generator[Encoded]:
         """Yields the files' batches, except for the first `skip`."""
 
 
@@ -194,7 +191,7 @@ def load_shards(
     return [job.shard for job in jobs]
 
 
-def group_files(sizes: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
+def group_files[T](sizes: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
     """Yields the files of each shard, given each file with its size in bytes."""
     group, group_bytes = list[T](), 0
     for item, size in sizes:
@@ -208,7 +205,7 @@ def group_files(sizes: Iterable[tuple[T, int]]) -> Iterator[list[T]]:
         yield group
 
 
-def _run_jobs(jobs: Sequence["Job"], folder: Path, log: LogFn) -> None:
+def _run_jobs(jobs: Sequence[Job], folder: Path, log: LogFn) -> None:
     """Completes the shards on all cores, together with any other hosts."""
     by_key, stop = {job.key: job for job in jobs}, threading.Event()
     if (total_bytes := sum(job.num_bytes for job in jobs)) >= MIN_REPORTED_BYTES:
@@ -230,7 +227,7 @@ def _run_jobs(jobs: Sequence["Job"], folder: Path, log: LogFn) -> None:
                 with files.hold_claim(folder, key, waits=waits):
                     if not by_key[key].find(folder):
                         by_key[key].prepare(folder, stop)
-        except (BlockingIOError, _StoppedError):
+        except BlockingIOError, _StoppedError:
             pass
         except BaseException:
             stop.set()

@@ -93,7 +93,7 @@ class Stream:
         # Without its key, a source would always sit before an equally heavy one.
         return (lanes ^ self._key % NUM_LANES) / NUM_LANES
 
-    def follow(self, old: "Stream", num_read: int) -> None:
+    def follow(self, old: Stream, num_read: int) -> None:
         """Begins with the rest of an `old` stream's epoch, mixed with any added text.
 
         The old text must be the beginning of this one. Call this before `read`.

@@ -160,7 +160,7 @@ def _to_numbers(value: Any) -> Any:
         # pandas gives objects for mixed and nullable columns.
         if array.dtype == object:
             array = np.asarray(array.tolist())
-    except (ValueError, TypeError, RuntimeError):
+    except ValueError, TypeError, RuntimeError:
         # The lengths vary, or the value is something like a tensor on a GPU.
         return None
     # NumPy does not know that types such as bfloat16 are numbers.

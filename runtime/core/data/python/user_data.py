@@ -410,7 +410,7 @@ def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
         for name, array in arrays.items()
     }
     for name, array in arrays.items():
-        if array.dtype.kind == "f" and array.size and np.isnan(array.min()):
+        if array.dtype.kind == "f" and array.size and np.isnan(np.asarray(array.min())):
             warn_user(
                 f"`{name}` has missing values (NaN): they make gradients NaN unless "
                 "the loss replaces them first, as with `jnp.nan_to_num`"

@@ -81,7 +81,10 @@ def _frame(image: Image.Image, framing: Framing) -> NDArray[Any]:
         gap // 2 if framing.rounds_down else (round if gap > 0 else int)(gap / 2)
         for gap in (image.width - width, image.height - height)
     )
-    return np.atleast_3d(image.crop((left, top, left + width, top + height)))
+    pixels: np.ndarray = np.atleast_3d(
+        image.crop((left, top, left + width, top + height))
+    )
+    return pixels
 
 
 def find_white(image: Image.Image, path: Path) -> int:

@@ -8,7 +8,7 @@ site, so its policy may withhold small ones.
 
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from diamond.runtime.base.storage.files import read_regular
 from diamond.runtime.base.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
@@ -27,7 +27,6 @@ KEYS = "site", "read", "filtered_out", "incomplete", "held_out", "used", "events
 # counts no events. If one table is divided among the sites, some rows are left out
 # before that division. Their flow has None as its `site`.
 Flow = dict[str, int | None]
-T = TypeVar("T")
 
 
 def make_flow(
@@ -75,7 +74,7 @@ def read_flow(run_dir: Path) -> list[Flow]:
     return read_stored(run_dir, FLOW, lambda flow: check_flow([flow])[0])
 
 
-def read_stored(run_dir: Path, key: str, check: Callable[[Any], T]) -> list[T]:
+def read_stored[T](run_dir: Path, key: str, check: Callable[[Any], T]) -> list[T]:
     """Returns a list in a run's `inputs.json`, with `check` applied to each entry.
 
     Raises:

@@ -112,7 +112,7 @@ def partition_dataset(
             candidates = [np.full((1, num_sites), 1 / num_sites)]
         case ByColumn():
             if site_of_row is None:
-                site_of_row = _number_column(data, rule.name, num_rows, num_sites)
+                site_of_row = _number_column(data, rule.name, int(num_rows), num_sites)
             if isinstance(data, PersonDataset):
                 _check_one_site(data, site_of_row, rule.name)
             group_of_row, candidates = site_of_row, [num_sites]

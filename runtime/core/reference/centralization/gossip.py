@@ -50,7 +50,8 @@ class PushSum(NamedTuple):
 
     def debias(self) -> Vector:
         """Returns the parameters that this state represents."""
-        return self.numerator * (1 / self.weight)
+        params: Vector = self.numerator * (1 / self.weight)
+        return params
 
 
 def init(

@@ -140,7 +140,8 @@ def mix_members(
             return add_neighbors(row.self_weight * value, row, messages)
         # Subtract exactly what the neighbors add, so that the codec conserves the mean.
         sent = (1 - row.self_weight) * messages[rank]
-        return add_neighbors(value, row, messages) - sent
+        mixed: np.ndarray = add_neighbors(value, row, messages) - sent
+        return mixed
 
     return [
         [mix_leaf(rank, *arrays) for arrays in zip(leaves, *decoded, strict=True)]

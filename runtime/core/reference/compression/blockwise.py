@@ -43,7 +43,7 @@ class Places(NamedTuple):
     keys: Array
     indices: Array
 
-    def make_context(self, is_value: Array) -> "BlockContext":
+    def make_context(self, is_value: Array) -> BlockContext:
         """Returns the inputs to the vector's round trip."""
         return BlockContext(
             sample=lambda size: noise.sample_uniform_at(self.keys, self.indices),

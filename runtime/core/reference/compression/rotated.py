@@ -98,7 +98,10 @@ def _find_scales(y: Array) -> Array:
     """Returns the root mean square of each token, as it is sent."""
     # The 127 scales run from 2^(-71/4) to 2^(55/4). A smaller token arrives as zero.
     quarters = np.rint(4 * np.log2(np.sqrt(np.mean(y**2, axis=1))))
-    return np.where(quarters < -71, 0, 2 ** (np.minimum(quarters, 55) / 4))
+    scales: np.ndarray = np.where(
+        quarters < -71, 0, 2 ** (np.minimum(quarters, 55) / 4)
+    )
+    return scales
 
 
 def _allocate_bits(mean_bits: float, y: Array, squares: Array) -> Array:

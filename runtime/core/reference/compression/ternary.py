@@ -88,4 +88,5 @@ def ternarize(array: Array, scale: Array, samples: Array) -> Array:
     """
     clipped = np.clip(array, -scale, scale)
     is_nonzero = samples < np.abs(clipped) * (1 / scale)
-    return np.where(is_nonzero, np.sign(clipped), 0).astype(np.int32)
+    digits: np.ndarray = np.where(is_nonzero, np.sign(clipped), 0).astype(np.int32)
+    return digits

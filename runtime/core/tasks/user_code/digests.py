@@ -64,7 +64,7 @@ class Computation(NamedTuple):
     function: Callable[..., Any]
     arguments: tuple[Any, ...]
     settings: str = ""
-    probe: "Computation | None" = None
+    probe: Computation | None = None
     untraced: str = ""
 
 

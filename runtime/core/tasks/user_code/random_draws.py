@@ -53,7 +53,7 @@ class _Draw(NamedTuple):
     def has_row_per_example(self, num_examples: int) -> bool:
         return not self.is_shared_key and self.shape[:1] == (num_examples,)
 
-    def scale(self, num_examples: int) -> "_Draw | None":
+    def scale(self, num_examples: int) -> _Draw | None:
         """Returns the draw for twice the examples, if the key reads its shape right."""
         if self.primitive != "random_bits" or self.is_shared_key or not self.shape:
             return self

@@ -99,7 +99,7 @@ class UserParts:
     metrics: Mapping[str, UserMetric] | None = None
     forward: Forward | None = None
 
-    def with_plugins(self, scheme: Scheme) -> "UserParts":
+    def with_plugins(self, scheme: Scheme) -> UserParts:
         """Fills unset fields with the scheme's plugins.
 
         Raises:

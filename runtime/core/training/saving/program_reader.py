@@ -1,6 +1,7 @@
 """Reads a run's checkpoints as states of a program that the user has compiled."""
 
 from pathlib import Path
+from typing import cast
 
 import jax
 
@@ -47,4 +48,4 @@ class ProgramReader(CheckpointReader):
             state = self.restore_resharded(step, others, saved_plan, program.plan)
             initial = program.init(jax.random.key(program.scheme.train.seed))
             state = state._replace(mixers=initial.mixers)
-        return state
+        return cast(State, state)

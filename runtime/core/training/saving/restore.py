@@ -44,7 +44,7 @@ RESETTABLE_PREFIXES = (*EXCHANGE_PREFIXES, "average/")
 
 
 def restore(
-    start: Start, store: CheckpointReader, place: "Place", *, is_recut: bool = False
+    start: Start, store: CheckpointReader, place: Place, *, is_recut: bool = False
 ) -> Any:
     """Returns a host's state at the step of `start`, or its initial one without a step.
 

@@ -157,7 +157,7 @@ def _empty_if_refused(path: Path) -> Iterator[None]:
     """
     try:
         yield
-    except (SetupError, InvalidSchemeError, DataError):
+    except SetupError, InvalidSchemeError, DataError:
         own = {path / RUN_INFO_FILE, path / lock.RUN_LOCK}
         with contextlib.suppress(OSError):
             found = set(path.iterdir())

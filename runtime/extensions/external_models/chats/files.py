@@ -62,7 +62,7 @@ class Reading(NamedTuple):
     may_split: bool = True
     is_old: bool = False
 
-    def reject(self, place: str, cause: object) -> "Invalid":
+    def reject(self, place: str, cause: object) -> Invalid:
         """Returns a conversation as one to leave out, or raises `DataError`."""
         if self.drops_invalid:
             return Invalid(place, str(cause))

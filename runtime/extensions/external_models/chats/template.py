@@ -132,7 +132,7 @@ class ChatTemplate:
         return replies
 
 
-def _stop(process: "subprocess.Popen[bytes]") -> None:
+def _stop(process: subprocess.Popen[bytes]) -> None:
     with contextlib.suppress(BrokenPipeError), process:
         process.kill()
 

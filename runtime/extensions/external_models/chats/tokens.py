@@ -103,7 +103,7 @@ class ChatEncoder:
 
     def encode_files(
         self, paths: Sequence[Path], skip: int
-    ) -> Generator[store.Encoded, None, None]:
+    ) -> Generator[store.Encoded]:
         """Yields the files' batches for the store, except for the first `skip`.
 
         Raises:

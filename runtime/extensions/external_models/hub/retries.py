@@ -7,7 +7,7 @@ since it waits however long a header says, and reports only to the library's log
 from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic, sleep
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from diamond.runtime.base.console.progress import format_duration
 from diamond.runtime.base.system.notes import NoteFn, as_warning
@@ -17,7 +17,6 @@ from diamond.runtime.extensions.external_models.hub.causes import (
 )
 from diamond.runtime.extensions.external_models.hub.library import constants
 
-T = TypeVar("T")
 # This bounds the wait for a short answer, whatever HF_HUB_ETAG_TIMEOUT says.
 MAX_ANSWER_SECONDS = 50.0
 
@@ -80,7 +79,7 @@ class Retries:
         sleep(pause)
 
 
-def retry(request: Callable[[float], T], patience: Patience, note: NoteFn) -> T:
+def retry[T](request: Callable[[float], T], patience: Patience, note: NoteFn) -> T:
     """Returns the result of `request(timeout)`, or raises its last `DataError`."""
     retries = Retries(note)
     timeout = min(constants.HF_HUB_ETAG_TIMEOUT, MAX_ANSWER_SECONDS)

@@ -61,7 +61,7 @@ class _Symbol:
         self.recipe = Recipe(parts, dim)
         self.shape = self.recipe.shape
 
-    def contiguous(self) -> "_Symbol":
+    def contiguous(self) -> _Symbol:
         return self
 
     @classmethod

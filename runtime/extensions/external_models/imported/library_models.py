@@ -281,7 +281,7 @@ def _feed_tokens(model: Any, tokenizer: Any, length: int | None, task: str) -> F
         raise ValueError(f"its tokens have several types{NOT_BUILT}")
     positions = getattr(config, "max_position_embeddings", None) or np.inf
     most = min(tokenizer.model_max_length, positions, check_positions(config, length))
-    if (length := length or min(128, most)) > most:
+    if (length := length or int(min(128, most))) > most:
         raise ValueError(f"it takes at most {most:,} tokens: lower `--length`")
     data = 'data text { files = "texts/*.txt"; batch = 8 }'
     if tokenizer.chat_template:

@@ -51,7 +51,7 @@ class ImportedModel(StoredModel):
         """Builds the module."""
         return GraphModule(self.graph_model, rngs)
 
-    def fit_data(self, data: Dataset | None) -> "ImportedModel":
+    def fit_data(self, data: Dataset | None) -> ImportedModel:
         """Returns the model with attention that stops at the data's separator."""
         separator = getattr(data, "separator", None)
         if separator is None or not self.about.packs:

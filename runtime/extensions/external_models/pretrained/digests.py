@@ -120,7 +120,7 @@ class BaseWeights:
                 if sum(extent.size for extent in extents) > MAX_UNCACHED_BYTES
             )
 
-    def match_hash(self, digests: Mapping[str, str]) -> "BaseWeights":
+    def match_hash(self, digests: Mapping[str, str]) -> BaseWeights:
         """Returns this copy with the hash function that has made any `digests`."""
         hash_name = _identify_hash(digests) if digests else self.hash_name
         # The digests of an imported folder do not depend on that function.
@@ -138,7 +138,7 @@ class BaseWeights:
             if not is_cached(self.root, self._make_key(file), {file: stamp})
         ]
 
-    def select_samples(self) -> "BaseWeights":
+    def select_samples(self) -> BaseWeights:
         """Returns this copy with only one small parameter of each file."""
         sizes = {name: sum(x.nbytes for x in xs) for name, xs in self._tensors.items()}
         samples: dict[Path, str] = {}

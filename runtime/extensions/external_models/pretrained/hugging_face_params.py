@@ -54,7 +54,7 @@ class ParamMapping(NamedTuple):
     is_transposed: bool = False
     num_experts: int | None = None
 
-    def split_experts(self) -> list["ParamMapping"]:
+    def split_experts(self) -> list[ParamMapping]:
         """Returns the mapping of each expert's part of the parameter."""
         assert self.num_experts is not None
         count = len(self.hf_names) // self.num_experts

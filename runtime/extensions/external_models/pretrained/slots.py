@@ -55,7 +55,7 @@ class Slot:
     block_index: int | None = None
     num_rows: int = 0
 
-    def __getitem__(self, block_index: int) -> "Slot":
+    def __getitem__(self, block_index: int) -> Slot:
         """Selects one block of a stacked leaf, as indexing the array would."""
         return Slot(self.path, self.shape[1:], block_index, self.shape[0])
 

@@ -52,7 +52,7 @@ class Variable(NamedTuple):
         vectors = self.compute(x)
         return sum(vectors) == 0 if self.levels else np.isnan(vectors[0])
 
-    def drop_reference(self) -> "Variable":
+    def drop_reference(self) -> Variable:
         """Returns the variable without the feature of its reference level, if any."""
         start = 1 if self.levels else 0
         return Variable(self.features[start:], lambda x: self.compute(x)[start:])

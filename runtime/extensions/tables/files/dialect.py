@@ -138,7 +138,7 @@ def detect_encoding(path: Path, fallback: str | None) -> str:
     """
     try:
         "".encode(fallback or "utf-8")
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise DataError(
             f'`{fallback}` is not an encoding: write one such as `encoding = "cp1252"`'
         ) from None

@@ -78,7 +78,7 @@ class ForeignReader(InMemoryReader):
         columns: Mapping[str, str],
         missing_values: Mapping[str, tuple[str, ...]],
         log: LogFn,
-    ) -> "ForeignReader":
+    ) -> ForeignReader:
         """Returns a reader that gives `columns` as numbers, and the others as before.
 
         `columns` maps the file's name of each such column to the scheme's.
@@ -287,7 +287,7 @@ def _decode_variables(
         return decode(variables, "utf-8")
     try:
         variables = decode(variables, encoding or "cp1252")
-    except (UnicodeError, LookupError):
+    except UnicodeError, LookupError:
         raise ValueError(
             f"its text is in another encoding: {ENCODING_ADVICE}"
         ) from None

@@ -132,7 +132,7 @@ def _find_corner(path: str, sheet: str) -> str | None:
         # pattern skips.
         cells = re.findall(r'<c r="([A-Z]+)(\d+)"[^>]*(?<!/)>', content)
         _, column = max((len(letters), letters) for letters, _ in cells)
-    except (KeyError, ValueError, zipfile.BadZipFile):  # The file is no XLSX workbook.
+    except KeyError, ValueError, zipfile.BadZipFile:  # The file is no XLSX workbook.
         return None
     return f"{column}{max(int(row) for _, row in cells)}"
 

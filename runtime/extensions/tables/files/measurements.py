@@ -67,7 +67,7 @@ def parse_measured(part: Part, measurements: Collection[str]) -> pa.Table | None
     """
     try:
         table = split_cells(part, measurements)
-    except (DataError, pa.ArrowException):
+    except DataError, pa.ArrowException:
         return None
     if not table.num_rows or _has_empty_row(table):
         return None

@@ -13,7 +13,7 @@ import urllib.parse
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path, PurePosixPath
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -56,8 +56,6 @@ from diamond.runtime.extensions.tables.files.text import (
 )
 from diamond.runtime.failures import DataError, as_data_error
 
-T = TypeVar("T")
-R = TypeVar("R")
 READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
 # Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
 PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
@@ -223,14 +221,14 @@ class RowBlock(NamedTuple):
     is_held_out: bool
     kept: pa.BooleanArray | None = None
 
-    def keep(self, rows: Any) -> "RowBlock":
+    def keep(self, rows: Any) -> RowBlock:
         """Returns a block that reads only those stored rows that the mask marks."""
         kept = pa.array(rows)
         return self._replace(
             num_rows=kept.true_count, kept=kept if kept.false_count else None
         )
 
-    def retype(self, types: Mapping[str, ColumnType]) -> "RowBlock":
+    def retype(self, types: Mapping[str, ColumnType]) -> RowBlock:
         """Returns a block that converts only the columns in `types`, to those types."""
         return self._replace(file=self.file._replace(types=types))
 
@@ -300,7 +298,7 @@ class RowBlock(NamedTuple):
         """Returns the place of a row for a message, such as `a.csv, line 7`."""
         path, dialect = self.file.path, self.file.dialect
         if self.kept is not None:
-            row = np.flatnonzero(self.kept)[row]
+            row = int(np.flatnonzero(self.kept)[row])
         row = self.first_row + int(row)
         if self.file.sheet_rows:
             return f"{path}, row {self.file.sheet_rows[row]:,}"
@@ -483,7 +481,9 @@ def list_paths(blocks: Sequence[RowBlock]) -> list[Path]:
     return list(dict.fromkeys(block.file.path for block in blocks))
 
 
-def map_in_threads(function: Callable[[T], R], values: Iterable[T]) -> Iterator[R]:
+def map_in_threads[T, R](
+    function: Callable[[T], R], values: Iterable[T]
+) -> Iterator[R]:
     """Works like `map` and keeps its order, but calls the function in threads."""
     with ThreadPoolExecutor() as pool:
         yield from pool.map(function, values)

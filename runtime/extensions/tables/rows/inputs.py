@@ -70,7 +70,7 @@ class InputEncoder(NamedTuple):
     text: TextColumn | None = None
     unfitted: Sequence[str] = ()
 
-    def drop_columns(self, names: Sequence[str]) -> "InputEncoder":
+    def drop_columns(self, names: Sequence[str]) -> InputEncoder:
         """Returns the encoder of the other input columns."""
         layout, stats = self.layout, self.stats
         numbers = [name not in names for name in layout.numbers]
@@ -226,7 +226,7 @@ class InputEncoder(NamedTuple):
                 "has a missing value: set `missing = mean` or `drop`, or exclude it"
             )
         if is_refused.any():
-            row, feature_index = np.argwhere(is_refused)[0]
+            row, feature_index = map(int, np.argwhere(is_refused)[0])
             name = self.layout.find_column(feature_index)
             raise DataError(f"{block.locate(row)}: column `{name}` {problem}")
         # A missing value that was not refused is replaced by the mean of its column.

@@ -9,7 +9,7 @@ counts as the nearest end. Under privacy, only the site's own user is told of su
 """
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -31,10 +31,8 @@ from diamond.runtime.extensions.tables.values import normalize_value, select_nam
 from diamond.runtime.extensions.tables.wildcards import select_columns
 from diamond.runtime.failures import DataError
 
-T = TypeVar("T", Within, Among)
 
-
-def find_known(config: Table, name: str, kind: type[T]) -> T | None:
+def find_known[T: (Within, Among)](config: Table, name: str, kind: type[T]) -> T | None:
     """Returns the range or the list of values that the scheme states for a column."""
     terms = (each for each in config.known if isinstance(each, kind))
     return next((x for x in terms if select_columns([x.column], [name])), None)

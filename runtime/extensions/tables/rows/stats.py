@@ -84,7 +84,7 @@ def split_rows(blocks: Sequence[RowBlock], config: Table) -> HeldOutSplit:
         # rounded to six decimals, or 7.0000001 would become 8.
         ends = np.cumsum(count_rows(blocks)) * config.held_out
         ends = np.ceil(np.round(ends, 6)).astype(np.int64)
-        return HeldOutSplit(tuple(np.diff(ends, prepend=0).tolist()))
+        return HeldOutSplit(tuple(map(int, np.diff(ends, prepend=0))))
     stride = math.ceil(int(count_rows(blocks).sum()) / MAX_TIMESTAMPS)
 
     def sample_keys(block: RowBlock) -> NDArray[np.float64]:
@@ -208,7 +208,7 @@ def _scan_block(
     are weighted. In gradient descent, the rows' weights scale only their losses.
     """
     for_sums = block.file.has_cohort
-    numbers = np.empty((0, 0), np.float64)
+    numbers: np.ndarray = np.empty((0, 0), np.float64)
     if _needs_means(config):
         # `compress` selects rows several times as fast as indexing with the mask.
         numbers = read_features(block, layout).compress(is_train, axis=0)

@@ -91,7 +91,7 @@ class TextColumn(NamedTuple):
 
     def survey(
         self, blocks: Sequence[RowBlock], config: Table, log: LogFn, root: Path | None
-    ) -> "TextColumn":
+    ) -> TextColumn:
         """Reads all texts, warns of empty and overlong ones, and sets `row_bytes`.
 
         In training, `root` is the directory under which the counts for a large table
@@ -107,7 +107,7 @@ class TextColumn(NamedTuple):
             for texts in map(self.read, blocks):
                 sizes = np.fromiter(map(len, self._encode(texts)), np.int64)
                 num_empty = sum(not text.strip() for text in texts)
-                sums += num_empty, (sizes > self.room).sum(), sum(map(len, texts))
+                sums += num_empty, int((sizes > self.room).sum()), sum(map(len, texts))
             return list(map(int, sums))
 
         is_large = num_rows > MAX_UNCACHED_ROWS

@@ -66,7 +66,7 @@ class Column(NamedTuple):
     scale: meanings.Scale = ()
     codes: Mapping[str, str] = {}
 
-    def is_unlike(self, other: "Column") -> bool:
+    def is_unlike(self, other: Column) -> bool:
         """Returns whether scales or gaps are far apart, or a code has another label."""
         if any(other.codes.get(code, x) != x for code, x in self.codes.items()):
             return True

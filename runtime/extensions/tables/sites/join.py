@@ -22,7 +22,7 @@ import json
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -69,7 +69,6 @@ from diamond.runtime.extensions.tables.rows.roles import RoleReader
 from diamond.runtime.extensions.tables.rows.stats import scan_rows
 from diamond.runtime.failures import DataError, format_reason
 
-T = TypeVar("T")
 # A key's hash has this many bytes. A million keys collide with a probability of about
 # 1e-17.
 KEY_HASH_BYTES = 12
@@ -89,7 +88,7 @@ class Parties(NamedTuple):
     num_parties: int
     gather_results: GatherResults
 
-    def run_round(
+    def run_round[T](
         self, function: Callable[[int], tuple[T, Any]], error_note: str = ""
     ) -> tuple[dict[int, T], list[Any]]:
         """Runs `function(party) -> (private, disclosed)` in each party's process.

@@ -30,7 +30,7 @@ class OpenEvaluations:
         sums = Sums(report.sums, report.count if report.sums else 0, report.arrays)
         try:
             average_sums(self._spec.session.task, [sums])
-        except (ArithmeticError, ValueError):
+        except ArithmeticError, ValueError:
             return False
         self._sums.setdefault(report.step, {})[site] = sums
         return True

@@ -203,7 +203,7 @@ class MaskedTransport(ReplicaTransport):
         count = sum(report.count for report in reports)
         try:
             metrics = average_sums(spec.session.task, [Sums(totals, count, bins)])
-        except (ArithmeticError, ValueError):
+        except ArithmeticError, ValueError:
             self._note(as_warning(f"no examples can have the metrics of step {step:,}"))
             return
         self._deliveries.append((member, Measured(step, metrics.overall, [])))

@@ -129,7 +129,7 @@ class Masker:
                 signer.verify(bytes.fromhex(signature), state, _ECDSA)
                 public = x25519.X25519PublicKey.from_public_bytes(bytes.fromhex(fresh))
                 self._shared[site] = self._secret.exchange(public)
-            except (InvalidSignature, ValueError):
+            except InvalidSignature, ValueError:
                 refuse(f"masks with a key that site {site} has not signed")
         del self._shared[self._site]
         self._session = digest(offers)

@@ -185,7 +185,7 @@ class DescribingLink:
                 return replace(answer, values=self._pool(answer.values))
             if isinstance(self._asked, protocol.Summary):
                 self._check_count(answer.values[self._site]["counts"])
-        except (ValueError, TypeError, LookupError):
+        except ValueError, TypeError, LookupError:
             refuse("the use of malformed statistics")
         return answer
 
@@ -272,7 +272,7 @@ class DescribingLink:
         values = self._record(self._ask(cls(words.tobytes().hex()))).values
         try:
             return parse_words(values[0], len(words))
-        except (ValueError, TypeError, LookupError):
+        except ValueError, TypeError, LookupError:
             raise PolicyError("the coordinator has sent a malformed total") from None
 
     def _ask(self, question: protocol.Question) -> protocol.Gathered:

@@ -37,7 +37,9 @@ def test_unpacking_undoes_packing(shapes, block, chunks) -> None:
     assert vector.shape == (bucket.size,)
     assert bucket.size % (block * chunks) == 0
     assert jax.tree.structure(back) == jax.tree.structure(tree)
-    assert all(map(np.array_equal, jax.tree.leaves(back), jax.tree.leaves(tree)))
+    assert all(
+        map(np.array_equal, jax.tree.leaves(back), jax.tree.leaves(tree), strict=True)
+    )
 
 
 def test_leaves_start_at_blocks_and_padding_is_zero() -> None:

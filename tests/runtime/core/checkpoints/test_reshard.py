@@ -80,7 +80,7 @@ SHARDED = {
 }
 
 
-def open_at(clauses: str) -> "tuple[diamond.Program, object]":
+def open_at(clauses: str) -> tuple[diamond.Program, object]:
     session = open_session(scheme_of(clauses), Path())
     return session.program, session.data
 

@@ -172,7 +172,7 @@ def signed(text):
         del content["sha256"]
         digest = manifest.hashlib.sha256(json.dumps(content, sort_keys=True).encode())
         content["sha256"] = digest.hexdigest()
-    except (RecursionError, TypeError, KeyError):
+    except RecursionError, TypeError, KeyError:
         return text
     return json.dumps(content, sort_keys=True, indent=1)
 

@@ -45,7 +45,7 @@ class Position(NamedTuple):
     state: str
     epoch_state: str
 
-    def rewind(self) -> "Position":
+    def rewind(self) -> Position:
         """Returns the position at the beginning of this epoch."""
         return self._replace(num_items=0, state=self.epoch_state)
 
@@ -118,7 +118,7 @@ class Cursor:
         """Whether the loader is where this cursor has left it."""
         return self._usage.reader is self._token
 
-    def copy(self) -> "Cursor":
+    def copy(self) -> Cursor:
         """Returns another cursor for the same loader, which is not yet in place."""
         self._iterator = None  # This ends any workers that it has started.
         if self.is_in_place and not self._usage.last and _find_methods(self._loader):

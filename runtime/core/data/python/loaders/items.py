@@ -38,7 +38,7 @@ class Items:
     _has_warned: bool = False
 
     @classmethod
-    def like(cls, item: Any, pad_to: Any, *, are_batches: bool) -> "Items":
+    def like(cls, item: Any, pad_to: Any, *, are_batches: bool) -> Items:
         """Returns the form that `item` has."""
         template = make_template(item) if are_batches else make_example_template(item)
         columns = flatten_batch(template, item) if are_batches else {}

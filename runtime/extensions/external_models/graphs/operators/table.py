@@ -18,10 +18,9 @@ signature:
 import functools
 import inspect
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 Row = Callable[..., Any]
-R = TypeVar("R", bound=Row)
 
 # A key is `name.overload`, such as `max.dim`, or a bare `name`, which serves every
 # overload without a key of its own. When a model is traced, PyTorch decomposes the
@@ -34,7 +33,7 @@ PRODUCTS = frozenset(
 )
 
 
-def row(*names: str) -> Callable[[R], R]:
+def row[R: Row](*names: str) -> Callable[[R], R]:
     """Returns a decorator that enters a function under each of `names`."""
 
     def enter(function: R) -> R:
