@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary.queries.roles import find_inter_site_axis
 from diamond.dsl.vocabulary.registry import find_term
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peers import fail_together
+from diamond.runtime.base.storage import presence
 from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import LogFn
@@ -131,4 +132,4 @@ def record_promise(scheme: Scheme, run: RunDirectory) -> None:
 
 def _concerns_privacy(scheme: Scheme, run: RunDirectory) -> bool:
     """Returns whether the scheme is private, or the directory has a private run."""
-    return scheme.train.privacy is not None or (run.path / PRIVACY_FILE).exists()
+    return scheme.train.privacy is not None or presence.exists(run.path / PRIVACY_FILE)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import (
     RunDirectory,
     format_step_name,
@@ -41,7 +41,7 @@ def copy_checkpoint(checkpoint: Path, run: RunDirectory, **meta: Any) -> None:
         # changed since this checkpoint.
         latest = origin.checkpoints / format_step_name(max(steps))
         fields = manifest.read_manifest(latest).meta.get("fields")
-        if origin.blocks.exists() and fields == saved.meta.get("fields"):
+        if presence.exists(origin.blocks) and fields == saved.meta.get("fields"):
             shutil.copytree(origin.blocks, run.blocks, dirs_exist_ok=True)
         # Frozen weights, such as the base under LoRA, lie beside the step's folder.
         if name := frozen.read_reference(saved).directory:
@@ -104,7 +104,7 @@ def restore_backups(directory: Path) -> None:
 
 
 def _is_complete(folder: Path) -> bool:
-    return (folder / manifest.NAME).exists()
+    return presence.exists(folder / manifest.NAME)
 
 
 def _share_file(source: str, target: str) -> None:

@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.core.data.blocks import BlockChecksums, Checksums
 from diamond.runtime.failures import RunError, SetupError, format_reason, wrap_os_errors
 
@@ -69,7 +69,9 @@ class ChecksumStore:
             DataError: If a block that has already been read does not match.
             SetupError: If a record is unreadable or malformed.
         """
-        if not self.data_files or (self.is_secret and not self.directory.exists()):
+        if not self.data_files or (
+            self.is_secret and not presence.exists(self.directory)
+        ):
             return
         with wrap_os_errors(f"{self.directory} cannot be read"):
             files.make_directory(self.directory)

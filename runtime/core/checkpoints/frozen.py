@@ -31,6 +31,7 @@ from diamond.compiler.program.buffer_views import (
 )
 from diamond.compiler.step.shared_arrays import mark_shared
 from diamond.runtime.base.processes import Peers
+from diamond.runtime.base.storage import presence
 from diamond.runtime.base.storage.untrusted_json import check_type
 from diamond.runtime.core.checkpoints import manifest
 from diamond.runtime.core.checkpoints.leaves import Arrays
@@ -81,7 +82,9 @@ def verify(directory: Path, *, reads_files: bool = True) -> None:
         saved = manifest.read_manifest(directory)
         if saved.meta != {META_KEY: directory.name}:
             raise CorruptCheckpointError(f"{directory}: holds other weights")
-        if reads_files or not all((directory / x.path).exists() for x in saved.files):
+        if reads_files or not all(
+            presence.exists(directory / x.path) for x in saved.files
+        ):
             manifest.check_files(saved, directory)
     except CorruptCheckpointError as error:
         raise CorruptFrozenError(

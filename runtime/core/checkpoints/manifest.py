@@ -18,7 +18,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any
 
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import MANIFEST_FILE, MAX_MANIFEST_BYTES
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.base.storage.visibility import wait_until_visible
@@ -128,12 +128,12 @@ def record_files(
         paths = [
             x
             for x in entries
-            if select(x.relative_to(directory).as_posix()) and x.is_file()
+            if select(x.relative_to(directory).as_posix()) and presence.is_file(x)
         ]
         records = tuple(pool.map(record_file, paths))
     # A new file is only durable once its directory entry has been synced too.
     for path in (*entries, directory / STATE_DIR):
-        if path.is_dir():
+        if presence.is_dir(path):
             fsync_directory(path)
     return records
 

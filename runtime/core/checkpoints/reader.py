@@ -28,7 +28,7 @@ from diamond.compiler.program.batches import put_global_array
 from diamond.runtime.base.processes import ALONE, Peers
 from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.run_storage import find_run_storage
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import format_step_name, parse_step_name
 from diamond.runtime.base.storage.visibility import refresh
 from diamond.runtime.core.checkpoints import (
@@ -421,7 +421,7 @@ class CheckpointReader:
 
     def _iter_steps(self) -> Iterator[int]:
         """Yields the step of each entry that is named like one, of any file type."""
-        if not self.directory.exists():
+        if not presence.exists(self.directory):
             return
         files.check_directory(self.directory)
         for path in self.directory.iterdir():
@@ -429,7 +429,7 @@ class CheckpointReader:
                 yield step
 
     def _is_complete(self, step: int) -> bool:
-        return (self.path(step) / manifest.NAME).exists()
+        return presence.exists(self.path(step) / manifest.NAME)
 
     def _is_complete_on_all_ranks(self, step: int) -> bool:
         # Ranks must agree, or a rank that retries would wait for the others forever.

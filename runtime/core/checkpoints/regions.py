@@ -19,6 +19,7 @@ import tensorstore as ts
 from jax.sharding import make_single_device_sharding
 
 from diamond.compiler.step.shared_arrays import mark_shared
+from diamond.runtime.base.storage import presence
 from diamond.runtime.core.checkpoints import frozen
 from diamond.runtime.core.checkpoints.leaves import Arrays
 from diamond.runtime.core.checkpoints.manifest import ARRAYS_DIR, STATE_DIR
@@ -160,7 +161,7 @@ def open_array(
     """Opens the array that Orbax has saved in `path` as `name`, without reading it."""
     folder = path / ARRAYS_DIR
     store: dict[str, Any] = {"driver": "file", "path": f"{folder}/"}
-    if (folder / "manifest.ocdbt").exists():
+    if presence.exists(folder / "manifest.ocdbt"):
         store = {"driver": "ocdbt", "base": store, "path": f"{name}/"}
     else:
         store["path"] += f"{name}/"

@@ -31,7 +31,7 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.base.processes import ALONE, Peers
 from diamond.runtime.base.processes.frozen_check import check_frozen
 from diamond.runtime.base.processes.peers import gather_results
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import (
     ARCHIVED,
     MAX_TO_KEEP,
@@ -183,7 +183,9 @@ class CheckpointStore(CheckpointReader):
                 path = self.path(step)
                 if self._is_complete(step):  # A crash may have followed the commit.
                     unfinished.unmark(path)
-                if path.is_symlink() or (path.exists() and not path.is_dir()):
+                if path.is_symlink() or (
+                    presence.exists(path) and not presence.is_dir(path)
+                ):
                     self.quarantine(step, f"{path}: {files.NOT_A_DIRECTORY}")
         try:
             return self._find_latest_intact(self.quarantine)
@@ -489,7 +491,7 @@ class CheckpointStore(CheckpointReader):
         path = self.path(step)
         renamed = path.with_suffix(".damaged")
         number = 0
-        while renamed.exists():
+        while presence.exists(renamed):
             number += 1
             renamed = path.with_suffix(f".damaged{number}")
         self._storage.fetch(path, self._storage.list_shards(path))
@@ -549,7 +551,7 @@ def _discard_step(path: Path) -> None:
 
 def _delete_step(path: Path) -> None:
     """Deletes the files that a store wrote for a step, leaving any others in place."""
-    if path.is_symlink() or not path.is_dir():
+    if path.is_symlink() or not presence.is_dir(path):
         return
     unfinished.mark(path)
     # The manifest goes first, so that a half-deleted step is incomplete, not corrupt.
@@ -558,7 +560,7 @@ def _delete_step(path: Path) -> None:
         if files.strip_partial(partial.name) == manifest.NAME:
             partial.unlink(missing_ok=True)
     for entry in (path / STATE_DIR, *path.glob(f"{STATE_DIR}.orbax-checkpoint-tmp*")):
-        if entry.is_symlink() or not entry.is_dir():
+        if entry.is_symlink() or not presence.is_dir(entry):
             entry.unlink(missing_ok=True)
         else:
             shutil.rmtree(entry)

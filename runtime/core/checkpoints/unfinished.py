@@ -15,6 +15,7 @@ cut, costs only a warning.
 import contextlib
 from pathlib import Path
 
+from diamond.runtime.base.storage import presence
 from diamond.runtime.base.storage.run_layout import locate_mark
 from diamond.runtime.core.checkpoints import manifest
 
@@ -35,7 +36,7 @@ def lacks_manifest(folder: Path) -> bool:
     """Returns whether a step has arrays but no manifest, and no crash explains that."""
     return (
         not folder.is_symlink()
-        and (folder / manifest.STATE_DIR).is_dir()
-        and not (folder / manifest.NAME).exists()
-        and not locate_mark(folder).exists()
+        and presence.is_dir(folder / manifest.STATE_DIR)
+        and not presence.exists(folder / manifest.NAME)
+        and not presence.exists(locate_mark(folder))
     )

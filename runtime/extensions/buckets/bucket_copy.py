@@ -19,7 +19,7 @@ from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peer_failure import as_peer_failure
 from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.run_storage import NOT_A_RUN, RunStorage
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.bucket_paths import (
     find_copies,
     is_plain_name,
@@ -131,7 +131,7 @@ class BucketCopy(RunStorage):
         kept = tuple(name.removesuffix(MANIFEST_FILE) for name in self._fetched)
         kept += (SENT_RECORD_FILE,)
         for path in sorted(folder.rglob("*"), reverse=True):
-            if path.is_dir():
+            if presence.is_dir(path):
                 with contextlib.suppress(OSError):
                     path.rmdir()
             elif not path.relative_to(folder).as_posix().startswith(kept):
@@ -149,7 +149,7 @@ class BucketCopy(RunStorage):
     def fetch(self, checkpoint: Path, names: Sequence[str]) -> None:
         """Downloads the files that the copy lacks."""
         missing = [
-            x for x in names if is_plain_name(x) and not (checkpoint / x).exists()
+            x for x in names if is_plain_name(x) and not presence.exists(checkpoint / x)
         ]
         if not missing:
             return
@@ -165,7 +165,7 @@ class BucketCopy(RunStorage):
 
         with wrap_os_errors(f"{find_copies()} cannot be written"):
             map_in_background(download, missing, NUM_THREADS)
-        if not all((checkpoint / name).exists() for name in missing):
+        if not all(presence.exists(checkpoint / name) for name in missing):
             # A live run may have deleted this checkpoint from the bucket. The copy
             # would then have its manifest without its shards, which looks like
             # corruption. Refreshing removes the manifest too.
@@ -184,7 +184,7 @@ class BucketCopy(RunStorage):
         for name in (x for x in folders if name_mark(x) not in entries):
             path = self._folder / name
             step = parse_step_name(path.name)
-            if step is None or (path / MANIFEST_FILE).exists():
+            if step is None or presence.exists(path / MANIFEST_FILE):
                 continue
             # A step that the copy has just renamed is still whole in the bucket.
             is_whole = self._bucket.find(f"{name}/{MANIFEST_FILE}")

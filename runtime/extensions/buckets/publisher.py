@@ -24,7 +24,7 @@ from collections.abc import Callable, Container, Iterator
 from pathlib import Path
 
 from diamond.runtime.base.processes import Peers
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import (
     MAX_TO_KEEP,
     RUN_INFO_FILE,
@@ -259,7 +259,7 @@ class Publisher:
         for step in run.list_saved_steps()[:-MAX_TO_KEEP]:
             name = f"checkpoints/{format_step_name(step)}"
             shards = self._folder / name / "state"
-            if name in sent and shards.exists() and run.is_archived(step):
+            if name in sent and presence.exists(shards) and run.is_archived(step):
                 shutil.rmtree(shards, ignore_errors=True)
 
     def _record_sent(self, checkpoints: dict[str, str]) -> None:
@@ -300,8 +300,8 @@ class Publisher:
 
         Otherwise, the missing files would be deleted from the bucket too.
         """
-        is_there = (self._folder / RUN_INFO_FILE).exists()
-        if not self._folder.exists() or (
+        is_there = presence.exists(self._folder / RUN_INFO_FILE)
+        if not presence.exists(self._folder) or (
             RUN_INFO_FILE in self._sent_files and not is_there
         ):
             # A run that takes over on this host also removes the copy. The lease is

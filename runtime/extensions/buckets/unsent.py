@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peers import fail_together, gather_results
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.bucket_paths import find_copies, show_urls
 from diamond.runtime.base.storage.lock import read_clock
 from diamond.runtime.base.storage.run_layout import RUN_INFO_FILE, SENT_RECORD_FILE
@@ -154,7 +154,7 @@ def _delete_copies(directory: Path) -> None:
             # The student of a distillation has a folder inside its teacher's run. That
             # folder has no record, and moves with the teacher's.
             is_student = path.parent.name.startswith("student-")
-            if not is_student or (path.parent / SENT_RECORD_FILE).exists():
+            if not is_student or presence.exists(path.parent / SENT_RECORD_FILE):
                 set_aside(path.parent)
         shutil.rmtree(directory)
 

@@ -12,7 +12,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.log_pieces import to_log_name
 from diamond.runtime.base.storage.run_layout import (
     MANIFEST_FILE,
@@ -96,7 +96,7 @@ class Uploader:
     def merge_logs(self, folder: Path) -> None:
         """Merges each log that is small enough into one object, for other tools."""
         for name, log in self._logs.items():
-            if (folder / name).exists():
+            if presence.exists(folder / name):
                 log.send(folder, self._replace, self._delete, merges_all=True)
 
     def mark(self, checkpoints: list[str]) -> None:

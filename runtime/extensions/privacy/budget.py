@@ -25,6 +25,7 @@ from diamond.dsl.legality.policy import check_person, check_window
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, unset_may_differ
+from diamond.runtime.base.storage import presence
 from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.dataset import CONTENTS_KEY, Dataset, LogFn, no_log
@@ -295,7 +296,7 @@ def open_batches(
     check_budgets(scheme, run.path, policies)
     path, saved_step = run.path / PRIVACY_FILE, max(run.list_saved_steps(), default=0)
     if sampling is None:
-        if path.exists():  # An earlier start was private.
+        if presence.exists(path):  # An earlier start was private.
             write_promise(run.path, scheme)
         return data
     if (

@@ -27,6 +27,7 @@ from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
 from diamond.runtime.actors.event_loop import POLL_SECONDS
 from diamond.runtime.actors.messages import Layouts, to_typed
 from diamond.runtime.base.processes.peers import SEE_ITS_OUTPUT
+from diamond.runtime.base.storage import presence
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.storage.sites import LIST_FILE, label_sites, write_presence
 from diamond.runtime.base.storage.steps_at_risk import StepRange
@@ -102,7 +103,7 @@ def rebuild_record(
         if record.saved or record.num_restarts:
             return
     fetched = read_fetched_copy(run, note)
-    has_keys = (run.path / KEYS_FOLDER / LIST_FILE).exists()
+    has_keys = presence.exists(run.path / KEYS_FOLDER / LIST_FILE)
     if run.list_saved_steps() and not (fetched or has_keys):
         return  # These checkpoints are not a coordinator's, and `serve` refuses them.
     # Only the sites know the run's `--hosts`, so the larger number can be invited.

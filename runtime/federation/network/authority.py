@@ -24,7 +24,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Self
 
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.sites import (
     LIST_FILE,
     MAX_LIST_BYTES,
@@ -150,8 +150,8 @@ class Authority:
         with wrap_os_errors(f"{run_dir / KEYS_FOLDER} cannot be written"):
             folder = certificates.make_keys_folder(run_dir)
             with files.lock_directory(folder):
-                is_new = not (folder / LIST_FILE).exists()
-                if is_new and not (folder / KEY_FILE).exists():
+                is_new = not presence.exists(folder / LIST_FILE)
+                if is_new and not presence.exists(folder / KEY_FILE):
                     seed = secrets.token_hex(_SEED_BYTES)
                     certificates.write_private(folder / KEY_FILE, seed.encode())
                 authority = cls(folder)
@@ -169,7 +169,7 @@ class Authority:
     def open(cls, run_dir: Path) -> Self:
         """Opens what `create` has made, or raises `NotServedError`."""
         with wrap_os_errors(f"{run_dir / KEYS_FOLDER} cannot be read"):
-            if not (run_dir / KEYS_FOLDER / LIST_FILE).exists():
+            if not presence.exists(run_dir / KEYS_FOLDER / LIST_FILE):
                 raise NotServedError(
                     f"{run_dir} is not a coordinator's run directory: start "
                     "`diamondc serve` first, and name the directory of its --out"

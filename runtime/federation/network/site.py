@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from diamond.runtime.actors.messages import Layouts, Message
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.system.background import run_in_background
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates, rpc
@@ -112,12 +112,14 @@ def enroll(invitation: str, directory: Path, *, renews: bool = False) -> Identit
     with wrap_os_errors(unusable):
         folder = certificates.make_keys_folder(directory)
         key_path = folder / f"{stem}.key"
-        is_new = not key_path.exists()
+        is_new = not presence.exists(key_path)
         # The key is saved before the coordinator sees its public half. Otherwise a
         # crash could leave the invitation tied to a key that no longer exists.
         key = _load_or_generate_key(key_path)
         path = folder / f"{stem}.crt"
-        pem = path.exists() and files.read_regular(folder, path.name, MAX_PEM_BYTES)
+        pem = presence.exists(path) and files.read_regular(
+            folder, path.name, MAX_PEM_BYTES
+        )
     if not pem or not _is_certificate_of(key, pem):
         try:
             pem = _request_certificate(invited, root, key)
@@ -181,7 +183,7 @@ def _name_key(invited: Invitation) -> str:
 
 def _load_or_generate_key(path: Path) -> certificates.PrivateKey:
     with files.lock_directory(path.parent):
-        if not path.exists():
+        if not presence.exists(path):
             pem = certificates.encode_key(certificates.generate_key())
             certificates.write_private(path, pem)
     try:

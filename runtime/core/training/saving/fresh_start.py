@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from diamond.runtime.base.run_storage import find_run_storage
-from diamond.runtime.base.storage import lock
+from diamond.runtime.base.storage import lock, presence
 from diamond.runtime.base.storage.run_layout import (
     LEDGER_FILE,
     PRIVACY_FILE,
@@ -48,7 +48,7 @@ def set_run_aside(
             f"{run_dir} cannot start afresh, since {obstacle}: choose another output "
             "directory"
         )
-    if not (run_dir / RUN_INFO_FILE).exists():
+    if not presence.exists(run_dir / RUN_INFO_FILE):
         return
     # A link may lead to a larger disk, on which both runs belong.
     source = run_dir.resolve() if run_dir.is_symlink() else run_dir
@@ -96,13 +96,13 @@ def _find_obstacle(run_dir: Path) -> str | None:
     if find_run_storage(run_dir).url:
         return "a folder in a bucket cannot be renamed"
     # A new directory would forget what was spent, and so grant the allowance again.
-    if (run_dir / PRIVACY_FILE).exists():
+    if presence.exists(run_dir / PRIVACY_FILE):
         return "it records how much privacy was spent"
-    if (run_dir / LEDGER_FILE).exists():
+    if presence.exists(run_dir / LEDGER_FILE):
         return "it records how much of a daily quota was sent"
-    if (run_dir / "sites").exists():
+    if presence.exists(run_dir / "sites"):
         return "it has the keys of a served run"
-    is_run = (run_dir / RUN_INFO_FILE).exists()
+    is_run = presence.exists(run_dir / RUN_INFO_FILE)
     if is_run and Path.cwd().is_relative_to(run_dir.resolve()):
         return "the command runs inside it"
     return None

@@ -8,7 +8,7 @@ crash can be the cause. In other cases it gets a warning, and the log is kept.
 import hashlib
 
 from diamond.runtime.base.run_storage import find_run_storage
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.bucket_paths import show_urls
 from diamond.runtime.base.storage.log_pieces import open_log
 from diamond.runtime.base.storage.run_layout import MANIFEST_FILE, RunDirectory
@@ -31,7 +31,9 @@ def check_complete(store: RunStore) -> None:
     """
     run, checkpoints = store.run, store.checkpoints
     # A start creates the folder before the log, but a bucket has no empty folders.
-    is_gone = find_run_storage(run.path).is_shared and not run.checkpoints.exists()
+    is_gone = find_run_storage(run.path).is_shared and not presence.exists(
+        run.checkpoints
+    )
     if is_gone and (step := _read_logged_step(run)):
         raise SetupError(
             f"{run.path} had reached step {step:,}, but its folder "

@@ -28,6 +28,7 @@ from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.queries.traits import is_choco
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.storage import presence
 from diamond.runtime.base.storage.bucket_paths import show_urls
 from diamond.runtime.base.storage.run_layout import (
     BRANCHED_AT,
@@ -313,7 +314,7 @@ def _open_origin(store: RunStore, checkpoint: Path) -> tuple[RunStore, int]:
     run_dir, step = split_checkpoint(checkpoint)
     run = RunDirectory(run_dir)
     steps, has_checksums = store.peers.run_on_first(
-        lambda: (run.list_saved_steps(), run.blocks.exists())
+        lambda: (run.list_saved_steps(), presence.exists(run.blocks))
     )
     if step not in steps:
         paths = [str(run.checkpoints / format_step_name(x)) for x in steps[-10:]]

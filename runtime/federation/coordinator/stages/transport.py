@@ -22,6 +22,7 @@ from typing import Any
 from diamond.runtime.actors.messages import Message
 from diamond.runtime.actors.protocol import End, Measured, Saved
 from diamond.runtime.actors.rounds import protocol as rounds
+from diamond.runtime.base.storage import presence
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.training.controller import RunController
 from diamond.runtime.failures import RunInterruptedError
@@ -538,7 +539,9 @@ class StageTransport(SiteTransport[PipelineSpec, _Stage]):
         super()._save_record()
         # A start needs it too. Otherwise, a crash could leave a new copy beside a
         # backup that describes the steps which the start has undone.
-        if self._record.saved or (self._gateway.run_dir / OWN_BACKUP_FILE).exists():
+        if self._record.saved or presence.exists(
+            self._gateway.run_dir / OWN_BACKUP_FILE
+        ):
             self._backups.write_own()
 
     def _follow_up(self, member: int) -> None:

@@ -414,6 +414,26 @@ def count_operations(folder, monkeypatch):
     return death.count
 
 
+@pytest.mark.parametrize("failing", ["02/MANIFEST.json", "00000002/"])
+def test_a_step_that_cannot_be_looked_at_now_is_not_given_up(
+    tmp_path, monkeypatch, failing
+):
+    for step in (1, 2):
+        CheckpointStore(tmp_path).save(step, {"x": np.ones(2)}, {})
+    before = sorted(tmp_path.rglob("*"))
+
+    def stat(path, *, stat=os.stat, **options):
+        if failing in str(path):
+            raise OSError(errno.EIO, os.strerror(errno.EIO), str(path))
+        return stat(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", stat)
+        with pytest.raises(SetupError, match=r"(?i)input/output error"):
+            CheckpointStore(tmp_path).recover()
+    assert sorted(tmp_path.rglob("*")) == before
+
+
 def test_the_manifest_is_readable_json(store):
     path = store.save(10, flat(1), {"mesh": {"host": 2}})
     content = json.loads((path / "MANIFEST.json").read_text())
