@@ -124,7 +124,9 @@ def round_int8(blocks, uniform):
 
 def round_largest(blocks, uniform):
     ranks = np.argsort(np.argsort(-np.abs(blocks), kind="stable"))
-    return np.where(ranks < 8, blocks.astype(ml_dtypes.bfloat16).astype(float), 0)
+    # XLA rounds to bf16 by way of fp32, which decides a value next to a tie.
+    rounded = blocks.astype(np.float32).astype(ml_dtypes.bfloat16)
+    return np.where(ranks < 8, rounded.astype(float), 0)
 
 
 def round_natural(blocks, uniform):

@@ -77,6 +77,9 @@ class Disks:
         )
         locks = defaultdict(threading.Lock)
         patches.replace(files.lock_directory, locks.__getitem__)
+        # `rglob` would call the stand-in for `glob`, which knows no `**`.
+        glob = Path.glob
+        patches.setattr(Path, "rglob", lambda x, pattern: glob(x, f"**/{pattern}"))
         patches.setattr(Path, "glob", _glob)
         patches.call_before(Path, "replace", lambda _, path: self._before_write(path))
         patches.call_before(Path, "unlink", self._before_deletion)

@@ -65,7 +65,9 @@ class Condition:
             self._num_notices += 1
             self._scheduler.wake_all(self._waiters)
 
-    notify = notify_all
+    def notify(self, n=1):
+        self.notify_all()
+
     __enter__ = acquire
     __exit__ = release
 

@@ -77,7 +77,7 @@ def small_chunks(monkeypatch):
 @pytest.fixture(params=[False, True], ids=["avx2", "avx512"])
 def has_avx512(request, monkeypatch):
     """Makes the choices of each processor in turn, whichever runs the tests."""
-    for module in (choice, compat.lowering, winograd):
+    for module in (choice, winograd):
         monkeypatch.setattr(module, "is_tuned_for_avx512", lambda: request.param)
     return request.param
 

@@ -17,7 +17,7 @@ from diamond.compiler.plan import TensorSpec
 from diamond.dsl.vocabulary import TileTopK
 from diamond.runtime.core.reference import compression as reference
 from diamond.runtime.core.reference import context as reference_context
-from diamond.runtime.core.reference.compression.tile_topk import list_tiles
+from diamond.runtime.core.reference.compression.tile_topk import list_tiles, quantize
 from tests.compiler.exchange.members import exchange_rounds
 from tests.compiler.exchange.rounds import drawn, exchanged, means_of, messages_of
 
@@ -79,6 +79,13 @@ def test_the_reference_tiles_a_leaf_by_its_own_dims_after_a_frozen_one() -> None
         return reference.all_reduce(term, by_member, states, context)[0][-1]
 
     np.testing.assert_array_equal(average(("base", "w")), average(("w",)))
+
+
+def test_the_reference_rounds_fp64_next_to_a_tie_of_bf16_as_xla_does() -> None:
+    values = np.array([1 + 2**-8 + 2**-50, 1 + 3 * 2**-8 - 2**-50])
+    with jax.enable_x64(True):
+        expected = jax.jit(lambda x: x.astype("bfloat16").astype(x.dtype))(values)
+    np.testing.assert_array_equal(quantize(values[None], bits=16), expected)
 
 
 def _compare_with_reference(term, shapes, names):

@@ -126,7 +126,9 @@ def quantize(values: Array, bits: int) -> Array:
         dtype = ml_dtypes.bfloat16 if bits == 16 else np.float32
         largest = float(ml_dtypes.finfo(dtype).max)
         clipped = np.where(np.isinf(values), values, values.clip(-largest, largest))
-        return np.asarray(clipped.astype(dtype).astype(values.dtype))
+        # XLA rounds fp64 to bf16 by way of fp32, which decides a value next to a tie.
+        rounded = clipped.astype(np.float32).astype(dtype)
+        return np.asarray(rounded.astype(values.dtype))
     if not np.isfinite(values).all():
         return np.full_like(values, np.nan)
     values, num_bins = values.astype(np.float64), 2**bits

@@ -29,7 +29,8 @@ def test_the_trace_has_the_steps_and_what_the_devices_did(tmp_path, capsys):
     diamond.run(scheme, tmp_path / "a run", profile=True)
     folder = tmp_path / "a run" / "profile"
     assert list_traced_steps(folder) == [2, 3, 4, 5, 6]
-    assert any("dot" in event.name for event in read_events(folder))
+    # XLA gives a CPU's products of matrices to YNNPACK.
+    assert any("ynn_fusion" in event.name for event in read_events(folder))
     assert f"xprof --logdir '{folder}'" in capsys.readouterr().err
 
 

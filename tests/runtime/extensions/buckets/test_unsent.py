@@ -109,7 +109,7 @@ def test_the_shares_of_several_ranks_are_used_only_together(memory, tmp_path, is
         record = json.loads((dead / "s3/lab/run/.sent").read_text())
         record[2:4] = rank, 2
         (dead / "s3/lab/run/.sent").write_text(json.dumps(record))
-        shards = sorted(x for x in dead.glob("**/state/**/*") if x.is_file())
+        shards = sorted(x for x in dead.glob("**/step-*/state/**/*") if x.is_file())
         for shard in shards[rank::2]:
             shard.unlink()
     if not is_whole:
