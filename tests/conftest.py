@@ -51,6 +51,10 @@ os.environ.setdefault("XLA_FLAGS", " ".join(flags))
 # Else each operation carries ten frames of Python's stack through all of XLA's passes.
 os.environ.setdefault("JAX_TRACEBACK_IN_LOCATIONS_LIMIT", "0")
 
+# Users of a mirror may set years here, on which the client of Hugging Face overflows.
+if int(os.environ.get("HF_HUB_ETAG_TIMEOUT") or 0) > 86400:
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "86400"
+
 # Without bytecode, each command that a test starts would compile our sources again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False

@@ -180,8 +180,6 @@ def serve_hub(monkeypatch, cache):
             "HF_HUB_CACHE": str(cache),
             "HF_TOKEN_PATH": str(cache / "token"),
             "HF_HUB_OFFLINE": False,
-            # A mirror's users may set years, on which the library's client overflows.
-            "HF_HUB_ETAG_TIMEOUT": min(constants.HF_HUB_ETAG_TIMEOUT, 3600),
             "HF_HUB_DISABLE_TELEMETRY": True,
         }
         for name, value in settings.items():
