@@ -19,6 +19,7 @@ from jax.sharding import Mesh
 from jaxlib.xla_client import DeviceList
 
 from diamond.compiler.backend.compat import get_compiler_options, make_mesh
+from diamond.compiler.backend.compat.compilation import WITHOUT_CUDNN
 from diamond.compiler.backend.compat.lowering import lower_traced
 from diamond.runtime.base.targets import describe_devices
 
@@ -32,7 +33,7 @@ def count_assigned_bytes(traced: jax.stages.Traced, mesh: Mesh, folder: Path) ->
     `mesh` is one described `CARD`. XLA writes to `folder`, which must not exist yet.
     """
     folder.mkdir()
-    (folder / _PROGRAM).write_text(lower_traced(traced, mesh, None, False).as_text())
+    (folder / _PROGRAM).write_text(lower_traced(traced, mesh, None).as_text())
     with subprocess.Popen([sys.executable, "-m", __name__, folder]) as child:
         # This report follows the list of buffers, which is thus complete.
         while child.poll() is None and not any(folder.glob("*memory-usage-report.txt")):
@@ -54,7 +55,7 @@ def _compile(folder: Path) -> None:
         num_replicas=1,
         num_partitions=1,
         device_assignment=np.array([[device.id]]),
-        env_options_overrides=overrides | {"xla_dump_to": str(folder)},
+        env_options_overrides=overrides | WITHOUT_CUDNN | {"xla_dump_to": str(folder)},
         backend=device.client,
     )
     with make_ir_context():

@@ -121,7 +121,7 @@ def _compile_program(
 ) -> int:
     shardings = context.make_shardings(specs)
     lowered = jax.jit(function, out_shardings=shardings).lower(*arguments)
-    compiled = lowered.compile(get_compiler_options(context.mesh))
+    compiled = lowered.compile(get_compiler_options(context.mesh, lowered))
     return count_allocated_bytes(compiled, context)
 
 

@@ -14,6 +14,9 @@ from diamond.compiler.backend.compat.meshes import is_on_cpus
 from diamond.compiler.backend.processor import is_tuned_for_avx512
 
 LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": True}
+# XLA builds the kernels of fused attention with cuDNN, which only a real GPU has. With
+# this option it keeps their calls and builds nothing, so their workspace is left out.
+WITHOUT_CUDNN: dict[str, Any] = {"xla_gpu_experimental_disable_binary_libraries": True}
 # With these options, a CPU's code compiles several times faster, and runs slower.
 UNOPTIMIZED: dict[str, Any] = {"xla_backend_optimization_level": 0}
 # Values in a step's arguments from which memory matters more than a few page faults.
@@ -43,8 +46,13 @@ def get_optimization_limits() -> dict[str, Any]:
     return UNOPTIMIZED | {"xla_backend_optimization_level": level}
 
 
-def get_compiler_options(mesh: Mesh | AbstractMesh | None = None) -> dict[str, Any]:
-    """Returns XLA's options for a training step, by default on the default backend."""
+def get_compiler_options(
+    mesh: Mesh | AbstractMesh | None = None, lowered: jax.stages.Lowered | None = None
+) -> dict[str, Any]:
+    """Returns XLA's options for a training step, by default on the default backend.
+
+    For a GPU that is only described, they also depend on the `lowered` program.
+    """
     device = mesh.devices.flat[0] if isinstance(mesh, Mesh) else jax.devices()[0]
     if device.platform == "cpu":
         # In JAX 0.10.2 (not 0.12), the first pass removes the barriers around
@@ -69,7 +77,9 @@ def get_compiler_options(mesh: Mesh | AbstractMesh | None = None) -> dict[str, A
     if device.client.runtime_type != "compile_only_runtime":
         return LATENCY_HIDING
     # Choosing kernels by their speed needs the device.
-    return LATENCY_HIDING | {"xla_gpu_autotune_level": 0}
+    options = LATENCY_HIDING | {"xla_gpu_autotune_level": 0}
+    has_fused_attention = lowered is not None and "__cudnn$fmha" in lowered.as_text()
+    return options | WITHOUT_CUDNN if has_fused_attention else options
 
 
 def compile_traced(
@@ -88,7 +98,7 @@ def compile_traced(
         has_all_replicas: Whether no host outside `mesh` must compute the same update.
     """
     lowered: jax.stages.Lowered = lower_traced(traced, mesh, replace)
-    options = get_compiler_options(mesh)
+    options = get_compiler_options(mesh, lowered)
     # XLA's loops use half of AVX-512's width by default. At the full width `rsqrt`
     # rounds differently, and our choices must not make the hosts' replicas differ.
     if has_all_replicas and is_on_cpus(mesh) and is_tuned_for_avx512():
