@@ -4,6 +4,7 @@ import importlib.util
 import itertools
 import json
 import logging
+import multiprocessing
 import signal
 import socket
 import subprocess
@@ -501,6 +502,10 @@ def libraries(monkeypatch):
         pytest.skip("needs the loaders of Grain, Hugging Face and torchdata")
     for name, value in real_loaders.OFFLINE.items():
         monkeypatch.setenv(name, value)
+    # Each worker of each new iterator would otherwise import these for seconds.
+    multiprocessing.set_forkserver_preload(
+        ["datasets", "torchdata.stateful_dataloader"]
+    )
 
 
 @pytest.mark.slow

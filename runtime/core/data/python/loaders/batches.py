@@ -228,6 +228,7 @@ class LoaderBatches:
         if not (mark.digests or (self._is_repeatable and position.num_items)):
             self._move(mark)  # Nothing could show that the state is incomplete.
             return
+        self._cursor.is_tentative = True
         try:
             with (
                 as_data_error("the loader cannot go on from its state"),
@@ -239,6 +240,8 @@ class LoaderBatches:
         except DataError as error:
             # A shuffled stream of Hugging Face does this in the workers of torchdata.
             failure = error
+        finally:
+            self._cursor.is_tentative = False
         num_examples = position.num_items * self._item_rows
         is_long = num_examples > MAX_REPLAYED_EXAMPLES
         if failure and is_long:

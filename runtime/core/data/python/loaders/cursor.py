@@ -27,6 +27,8 @@ _METHODS = ("state_dict", "load_state_dict"), ("get_state", "set_state")
 # No method reports a state that waits for the next iterator. A dataset of Hugging Face,
 # a `StatefulDataLoader` and a `nodes.Loader` keep it in these attributes.
 _PENDING = "_starting_state_dict", "next_iter_state", "_next_iter_state_dict"
+# Checkpoints store this as the epoch of such a dataset before an epoch's first item.
+_UNSTARTED = -1
 _END = object()
 
 
@@ -84,10 +86,13 @@ class Cursor:
 
     Attributes:
         epoch: The loader's first epoch plus the number of times that it has ended.
+        is_tentative: Whether a restored state is being tried, whose items may be wrong.
 
     Raises:
         ValueError: If the loader has no state.
     """
+
+    is_tentative = False
 
     def __init__(self, loader: Any) -> None:
         self._loader, self._token = loader, object()
@@ -194,7 +199,16 @@ class Cursor:
             return node
         pending = _find_streamed_states(_encode_pending_state(self._loader))
         given = (x for x in pending if x["epoch"] == self.epoch)
-        return next(given, node | {"epoch": -1})
+        return next(given, node | {"epoch": _UNSTARTED})
+
+    def _start_streamed_state(self, node: dict[str, Any]) -> dict[str, Any]:
+        """Turns the stored state of an unstarted stream into one that it can load.
+
+        A stream takes its epoch from a state, and begins anew where that says nothing.
+        """
+        if _is_streamed_state(node) and node["epoch"] == _UNSTARTED:
+            return {"examples_iterable": {}, "epoch": self.epoch}
+        return node
 
     def _set_epoch(self) -> None:
         """Tells the epoch to each part that shuffles by it, as a training loop must."""
@@ -211,6 +225,7 @@ class Cursor:
     def _load(self, state: str) -> None:
         self._iterator = None  # A generator may change the loader as it is closed.
         self._set_epoch()
+        state = json.dumps(json.loads(state, object_hook=self._start_streamed_state))
         if methods := _find_methods(self._loader):
             methods[1](decode_state(state))
             with _keep_epoch(self._loader):

@@ -60,7 +60,8 @@ class Items:
         while count_examples(batch := self.convert([next(cursor)])) < num_rows:
             if cursor.epoch > last_epoch:
                 raise ValueError(f"a whole epoch has no batch of {num_rows} examples")
-            if not self._has_warned:
+            # A state that has lost a shuffle buffer makes a short batch by itself.
+            if not (self._has_warned or cursor.is_tentative):
                 self._has_warned = True
                 warn_user(
                     f"the loader's batches with fewer than {num_rows} examples are "
