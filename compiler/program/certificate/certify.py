@@ -243,13 +243,23 @@ def _read_step(
                 )
             is_within = plan.partitioned_axes.issuperset(collective.spanned_axes)
             labels = f"{SCOPE}{collective.scope} {collective.line}"  # outer ones too
-            # A GPU's compiler merges all-reduces, and may drop all their labels.
-            is_merged = collective.scope is None and "op_name=" not in collective.line
-            if is_within and scopes and (scopes[-1] in labels or is_merged):
+            is_exempt = scopes and (scopes[-1] in labels or _lacks_label(collective))
+            if is_within and is_exempt:
                 inserted.append(collective)
             else:
                 explicit.append(collective)
     return explicit, inserted
+
+
+def _lacks_label(collective: Collective) -> bool:
+    """Returns whether a collective may be the partitioner's without having its label.
+
+    A GPU's compiler merges all-reduces, and may drop all their labels. What reshards
+    the operands of a `shard_map` has no scope either, but is marked as generated.
+    """
+    line = collective.line
+    is_generated = 'is_spmd_generated="true"' in line
+    return collective.scope is None and (is_generated or "op_name=" not in line)
 
 
 def _allow_shards(

@@ -82,7 +82,7 @@ def test_an_update_does_not_copy_the_weights():
 def test_hosts_with_different_choices_keep_equal_replicas(monkeypatch, precision):
     host, relay, folding_hosts = threading.local(), Relay(2), set()
     widen = folding.widen_window
-    for module in (choice, winograd, compat.lowering, compat.compilation, fused_update):
+    for module in (choice, winograd, compat.compilation, fused_update):
         monkeypatch.setattr(module, "is_tuned_for_avx512", lambda: host.rank == 1)
     monkeypatch.setattr(choice, "MIN_FOLDED_PIXELS", 0)
     monkeypatch.setattr(choice, "MIN_WINOGRAD_WORK", 0)
