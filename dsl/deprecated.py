@@ -12,9 +12,7 @@ from collections.abc import Callable, Mapping
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Any, TypeVar
-
-    T = TypeVar("T")
+    from typing import Any
 
 # module -> {name in that module: the full name to use}
 MovedNames = Mapping[str, Mapping[str, str]]
@@ -103,7 +101,7 @@ def rename_argument(term: str, name: str) -> str:
     return RENAMED_ARGUMENTS.get(term, {}).get(name, name)
 
 
-def accept_old_arguments(cls: "type[T]") -> "type[T]":
+def accept_old_arguments[T](cls: type[T]) -> type[T]:
     """Lets a term's class take its arguments by their old names and positions."""
     term: Any = cls
     word = cls.__name__.lower()

@@ -8,11 +8,11 @@ A scheme (a `.diamond` training configuration) can then contain
 hints. Registration is global and lasts until the process exits.
 """
 
-import inspect
 from collections.abc import Callable
 from typing import Any
 
 from diamond.dsl.emit import parse_term
+from diamond.dsl.signatures import read_signature
 from diamond.dsl.vocabulary.base.constraints import find_name_violation
 from diamond.dsl.vocabulary.centralization import TOPOLOGIES
 from diamond.dsl.vocabulary.models import Clicks
@@ -57,7 +57,7 @@ def model[Function: Callable[..., Any]](function: Function) -> Function:
         >>> diamond.loads("model affine { outputs = 3 }").model
         Affine(outputs=3)
     """
-    names = inspect.signature(function).parameters
+    names = read_signature(function).parameters
     is_sums = "columns" in names and "rngs" not in names
     return _register_term(function, PluginSums if is_sums else PluginModel, "model")
 

@@ -18,8 +18,8 @@ ORDER = ("grammar", "dsl", "compiler", "runtime")
 # The entries of each folder, from the ground up: one may import only those before it.
 LAYERS = {
     "dsl": """
-        records deprecated diagnostics foreign vocabulary needs support_table support
-        stand_ins syntax
+        records signatures deprecated diagnostics foreign vocabulary needs support_table
+        support stand_ins syntax
         legality check emit plugins cite override_paths overrides domains
         merge source_map bases fixes load holes
     """,

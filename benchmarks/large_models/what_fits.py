@@ -2,7 +2,7 @@ r"""Which published models fit gaming cards, by their stages at real width and d
 
 Nothing is run. It needs PyTorch and the GPU compiler, but no GPU and no weights:
 
-    JAX_PLATFORMS=cpu PYTHONPATH=.venv/compilers:.venv/torch-2.13.0 \
+    JAX_PLATFORMS=cpu PYTHONPATH=.venv/compilers:.venv/torch \
         python -m benchmarks.large_models.what_fits FOLDER
 
 The imports stay in FOLDER, and take little disk space. Each stage's memory is added to

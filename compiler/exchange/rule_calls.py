@@ -4,7 +4,6 @@ The checks run while JAX traces a call, so they cost a step nothing. Planning tr
 every function, which reports a mistake before training.
 """
 
-import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
@@ -22,6 +21,7 @@ from diamond.compiler.exchange.peers import PeerCall, Peers, group_calls
 from diamond.compiler.exchange.topologies import make_mixings
 from diamond.compiler.exchange.user_errors import describe_failure, locate_function
 from diamond.compiler.plan import TensorSpec
+from diamond.dsl.signatures import read_signature
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Gossip
 from diamond.dsl.vocabulary.plugins import (
@@ -103,10 +103,10 @@ class RuleCalls:
         self.has_correction = "correct" in self._functions
         for role, function in self._functions.items():
             try:
-                inspect.signature(function).bind(*_PARAMETERS[role])
+                read_signature(function).bind(*_PARAMETERS[role])
             except TypeError:
                 expected = ", ".join(_PARAMETERS[role])
-                actual = inspect.signature(function)
+                actual = read_signature(function)
                 raise self.make_error(
                     role, f"must take `({expected})`, not `{actual}`"
                 ) from None

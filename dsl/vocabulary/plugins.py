@@ -14,11 +14,13 @@ import copy
 import dataclasses
 import inspect
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from inspect import Parameter
 from typing import Any, ClassVar, Literal
 
+from diamond.dsl.signatures import read_signature
 from diamond.dsl.vocabulary.base.arguments import Term, arg, list_fields
 from diamond.dsl.vocabulary.base.type_hints import (
     SCALAR_TYPES,
@@ -50,7 +52,7 @@ class PluginTerm(Term):
 
     def arguments(self) -> dict[str, Any]:
         """Returns the settings for which the function has parameters."""
-        known = inspect.signature(_get_callee(self.function)).parameters
+        known = read_signature(_get_callee(self.function)).parameters
         names = [field.name for field in dataclasses.fields(self)]
         return {name: getattr(self, name) for name in names if name in known}
 
@@ -92,7 +94,7 @@ class PluginModel(PluginTerm):
         bases = getattr(function, "__mro__", ())
         if any(base.__module__.startswith("torch.nn.") for base in bases):
             return False  # Its `__init__` may take anything.
-        known = inspect.signature(_get_callee(function)).parameters.values()
+        known = read_signature(_get_callee(function)).parameters.values()
         return any(x.name == "rngs" or x.kind is x.VAR_KEYWORD for x in known)
 
     def make_module(self, rngs: Any) -> Any:
@@ -182,7 +184,7 @@ class PluginTopology(PluginTerm):
 
 def _call_with_replicas(term: PluginTerm, num_replicas: int) -> Any:
     arguments = term.arguments()
-    if "replicas" in inspect.signature(term.function).parameters:
+    if "replicas" in read_signature(term.function).parameters:
         arguments["replicas"] = num_replicas
     return term.function(**arguments)
 
@@ -214,7 +216,7 @@ def name_functions(
 
 def _takes(function: Callable[..., Any], num_arguments: int) -> bool:
     try:
-        inspect.signature(function).bind(*range(num_arguments))
+        read_signature(function).bind(*range(num_arguments))
     except TypeError:
         return False
     return True
@@ -256,7 +258,7 @@ def make_signature(name: str, function: Callable[..., Any]) -> signatures.Signat
     """Describes a function that returns an optimizer, as those of optax are."""
     kinds: dict[type, Any] = {cls: k for k, cls in signatures.PYTHON_TYPES.items()}
     fields = {f.name: f for f in list_fields(make_term(function, _PluginOptimizer))}
-    declared, rows = inspect.signature(function).parameters, []
+    declared, rows = read_signature(function).parameters, []
     for key, parameter in declared.items():
         is_required = parameter.default is Parameter.empty
         default = parameter.default if type(parameter.default) in SCALAR_TYPES else None
@@ -296,11 +298,11 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
         Focal(gamma=1)
     """
     callee = _get_callee(function)
-    hints = typing.get_type_hints(callee)
+    hints = typing.get_type_hints(callee, format=Format.FORWARDREF)
     common_fields = _copy_common_fields(base)
     required_fields: list[tuple[str, Any, Any]] = []
     optional_fields: list[tuple[str, Any, Any]] = []
-    for name, parameter in inspect.signature(callee).parameters.items():
+    for name, parameter in read_signature(callee).parameters.items():
         if name in base.reserved_names or parameter.kind in _VARIADIC_KINDS:
             continue
         is_required = parameter.default is Parameter.empty
@@ -329,7 +331,7 @@ def make_term(function: Callable[..., Any], base: type[PluginTerm]) -> type[Plug
             field = arg(description, default=parameter.default, **constraints)
             optional_fields.append((name, hint, field))
     optional_fields += [(name, x.type, x) for name, x in common_fields.items()]
-    if base is PluginData and "partition" not in inspect.signature(callee).parameters:
+    if base is PluginData and "partition" not in read_signature(callee).parameters:
         optional_fields.append(("partition", Partition | None, _partition_arg()))
     class_name = function.__name__[:1].upper() + function.__name__[1:]
     return dataclasses.make_dataclass(

@@ -161,7 +161,7 @@ def export_weights(
     try:
         is_file = to.suffix.lower() in FILE_ENDINGS and not to.is_dir()
         export_target.check_spares_base(run, to)
-    except (OSError, RuntimeError) as error:  # The latter is a loop of links.
+    except OSError as error:
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
     if is_file and to.suffix != SUFFIX and not is_gguf:
         raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory")

@@ -6,7 +6,6 @@ parts of the new examples. `open_tree` passes them to the user's `forward` inste
 matches them with the names or the number of the model's arguments.
 """
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -21,6 +20,7 @@ from diamond.compiler.step.batch_tree import (
     unflatten_batch,
 )
 from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.signatures import read_signature
 from diamond.runtime.core.data.array_dataset import cast_array
 from diamond.runtime.core.data.python.user_arrays import (
     ArrayForm,
@@ -237,7 +237,7 @@ def _match_signature(model: Any, template: Template) -> Template:
     """Returns `(args, kwargs)` by the names or the number of the model's arguments."""
     if not callable(model):
         raise DataError(f"`{type(model).__name__}` has no `__call__`: {FORWARD_ADVICE}")
-    signature = inspect.signature(model.__call__)
+    signature = read_signature(model.__call__)
     options: list[Template] = [([template], {})]
     if isinstance(template, dict):
         options.insert(0, ([], template))

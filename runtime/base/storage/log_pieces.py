@@ -19,7 +19,7 @@ import zlib
 from pathlib import Path
 from typing import BinaryIO
 
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 
 _ENDING = re.compile(r"(?<=\.jsonl)\.\d{12,}-[0-9a-f]{8}$")
 
@@ -72,7 +72,9 @@ def join_pieces(folder: Path) -> None:
 
 
 def _list_pieces(folder: Path, pattern: str) -> set[str]:
-    names = (path.relative_to(folder).as_posix() for path in folder.glob(pattern))
+    names = (
+        path.relative_to(folder).as_posix() for path in presence.glob(folder, pattern)
+    )
     return set(filter(_ENDING.search, names))
 
 

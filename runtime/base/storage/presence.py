@@ -1,11 +1,13 @@
 """Tells whether a path is there, for code that deletes or replaces what is not.
 
-`Path.exists` and its kin answer False on any error, also on a passing one of a disk or
-a network file system. An intact checkpoint would then look unfinished, and a key or a
-budget of privacy would look as if it had never been made.
+`Path.exists` and `Path.glob` find nothing on any error, also on a passing one of a disk
+or a network file system. An intact checkpoint would then look unfinished, and a key or
+a budget of privacy would look as if it had never been made.
 """
 
 import errno
+import fnmatch
+import os
 import stat
 from pathlib import Path
 
@@ -25,6 +27,29 @@ def is_dir(path: Path) -> bool:
 def is_file(path: Path) -> bool:
     """Like `exists`, for a regular file."""
     return stat.S_ISREG(_read_mode(path))
+
+
+def glob(folder: Path, pattern: str) -> list[Path]:
+    """Like `Path.glob` without `**`, but sorted, and raises what a disk reports."""
+    first, _, rest = pattern.partition("/")
+    try:
+        with os.scandir(folder) as entries:
+            names = fnmatch.filter([entry.name for entry in entries], first)
+    except OSError as error:
+        # Another user's folder has nothing that this one could delete.
+        if error.errno in (*_ABSENT_ERRNOS, errno.EACCES):
+            return []
+        raise
+    paths = [folder / name for name in sorted(names)]
+    return [x for path in paths for x in glob(path, rest)] if rest else paths
+
+
+def list_tree(folder: Path) -> list[Path]:
+    """Like `glob`, for all that lies below a folder. It follows no links."""
+    paths = []
+    for path in glob(folder, "*"):
+        paths += [path] if path.is_symlink() else [path, *list_tree(path)]
+    return paths
 
 
 def _read_mode(path: Path) -> int:

@@ -38,7 +38,7 @@ from diamond.dsl.vocabulary.external_models.imported import (
     KEPT_FOLDER,
     MAX_FILE_BYTES,
 )
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.base.storage.visibility import refresh
 from diamond.runtime.failures import wrap_os_errors
@@ -159,7 +159,7 @@ class RunDirectory:
 
     def list_saved_steps(self) -> tuple[int, ...]:
         """Returns the complete checkpoint steps, oldest first, unverified."""
-        manifests = self.checkpoints.glob(f"step-*/{MANIFEST_FILE}")
+        manifests = presence.glob(self.checkpoints, f"step-*/{MANIFEST_FILE}")
         steps = (parse_step_name(path.parent.name) for path in manifests)
         return tuple(sorted(step for step in steps if step is not None))
 
@@ -228,7 +228,7 @@ class RunDirectory:
         refresh(self.path)
         # Checkpoints go first: `inputs.json` has the format before they are deleted.
         for path in (
-            *self.checkpoints.glob(f"step-*/{MANIFEST_FILE}"),
+            *presence.glob(self.checkpoints, f"step-*/{MANIFEST_FILE}"),
             self.path / INPUTS_FILE,
         ):
             # Damage is reported by those who need the rest of the file.

@@ -94,7 +94,7 @@ def keep_backup(step: Path) -> Iterator[None]:
 def restore_backups(directory: Path) -> None:
     """Puts back each step whose replacement is incomplete, and deletes all backups."""
     with wrap_os_errors(f"{directory} cannot be used"):
-        for backup in list(directory.glob(f"step-*{_BACKUP_SUFFIX}")):
+        for backup in presence.glob(directory, f"step-*{_BACKUP_SUFFIX}"):
             step = backup.with_suffix("")
             if _is_complete(backup) and not _is_complete(step):
                 share_folder(backup, step)

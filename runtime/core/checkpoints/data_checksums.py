@@ -75,7 +75,7 @@ class ChecksumStore:
             return
         with wrap_os_errors(f"{self.directory} cannot be read"):
             files.make_directory(self.directory)
-            paths = sorted(self.directory.glob("*.npz"))
+            paths = presence.glob(self.directory, "*.npz")
         for path in paths:
             with wrap_os_errors(f"{path} cannot be read"):
                 data = files.read_regular(self.directory, path.name, MAX_RECORD_BYTES)

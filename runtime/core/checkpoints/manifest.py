@@ -123,7 +123,7 @@ def record_files(
                 path.relative_to(directory).as_posix(), file.tell(), digest
             )
 
-    entries = sorted((directory / STATE_DIR).rglob("*"))
+    entries = presence.list_tree(directory / STATE_DIR)
     with ThreadPoolExecutor() as pool:  # hashlib releases the GIL.
         paths = [
             x

@@ -452,12 +452,14 @@ class CheckpointStore(CheckpointReader):
                 _discard_step(self.path(old_step))
         # A step without a readable manifest may need any frozen weights.
         with contextlib.suppress(SetupError, CorruptCheckpointError):
-            for path in list(self.directory.glob("frozen-*")):
+            for path in presence.glob(self.directory, "frozen-*"):
                 is_ours = frozen.DIRECTORY_PATTERN.fullmatch(path.name)
                 if is_ours and path.name not in self._list_references():
-                    for file in self.directory.glob(f"step-*/{manifest.NAME}"):
+                    for file in presence.glob(
+                        self.directory, f"step-*/{manifest.NAME}"
+                    ):
                         manifest.read_manifest(file.parent)
-                    for renamed in self.directory.glob("step-*.damaged*"):
+                    for renamed in presence.glob(self.directory, "step-*.damaged*"):
                         manifest.read_manifest(renamed)
                     _discard_step(path)
 
@@ -481,7 +483,7 @@ class CheckpointStore(CheckpointReader):
     def _list_references(self) -> list[str]:
         """Returns the frozen weights that steps need, including renamed steps."""
         names = set()
-        for path in self.directory.glob("step-*"):
+        for path in presence.glob(self.directory, "step-*"):
             with contextlib.suppress(CorruptCheckpointError):
                 names.add(frozen.read_reference(manifest.read_manifest(path)).directory)
         return sorted(names - {""})
@@ -505,7 +507,7 @@ class CheckpointStore(CheckpointReader):
         """Returns the steps that `quarantine` has renamed, in ascending order."""
         paths = [
             path
-            for path in self.directory.glob("step-*.damaged*")
+            for path in presence.glob(self.directory, "step-*.damaged*")
             if not (needs_manifest and unfinished.lacks_manifest(path))
         ]
         numbers = (path.stem.removeprefix("step-") for path in paths)
@@ -556,10 +558,13 @@ def _delete_step(path: Path) -> None:
     unfinished.mark(path)
     # The manifest goes first, so that a half-deleted step is incomplete, not corrupt.
     (path / manifest.NAME).unlink(missing_ok=True)
-    for partial in path.glob(f"*{files.PARTIAL_SUFFIX}"):
+    for partial in presence.glob(path, f"*{files.PARTIAL_SUFFIX}"):
         if files.strip_partial(partial.name) == manifest.NAME:
             partial.unlink(missing_ok=True)
-    for entry in (path / STATE_DIR, *path.glob(f"{STATE_DIR}.orbax-checkpoint-tmp*")):
+    for entry in (
+        path / STATE_DIR,
+        *presence.glob(path, f"{STATE_DIR}.orbax-checkpoint-tmp*"),
+    ):
         if entry.is_symlink() or not presence.is_dir(entry):
             entry.unlink(missing_ok=True)
         else:

@@ -24,6 +24,7 @@ from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import BlockOrder
 from diamond.compiler.step.task import BlockUse, Params
+from diamond.dsl.signatures import read_signature
 from diamond.runtime.core.models.array_trees import (
     TreeParam,
     unwrap_arrays,
@@ -211,7 +212,7 @@ def _list_arguments(factory: Any) -> list[inspect.Parameter]:
     is_class = isinstance(factory, type)
     try:
         # Inspecting a module class itself would give the signature of NNX's metaclass.
-        signature = inspect.signature(factory.__init__ if is_class else factory)
+        signature = read_signature(factory.__init__ if is_class else factory)
     except TypeError, ValueError:  # Some C callables have no signature.
         return []
     arguments = list(signature.parameters.values())

@@ -16,6 +16,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from diamond.dsl.signatures import read_signature
 from diamond.runtime.base.console.user_warnings import warn_user
 
 # This is the value of each switch in training. An evaluation has the opposite one.
@@ -109,7 +110,7 @@ def find_switches(function: Callable[..., Any], num_bound: int = 0) -> Switches:
         {'train': (1, True)}
     """
     try:
-        parameters = list(inspect.signature(function).parameters.values())[num_bound:]
+        parameters = list(read_signature(function).parameters.values())[num_bound:]
     except TypeError, ValueError:  # Some C callables have no signature.
         return {}
     return {

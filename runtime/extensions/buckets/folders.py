@@ -3,7 +3,7 @@
 import contextlib
 from pathlib import Path
 
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.bucket_paths import parse_url
 from diamond.runtime.extensions.buckets.bucket import Bucket
 from diamond.runtime.extensions.buckets.errors import ConflictError, MissingError
@@ -32,7 +32,7 @@ class Folder:
             }
         # A killed writer leaves a partial file, and a living one is about to rename it.
         files.remove_partials(self.path / folder)
-        paths = (self.path / folder).glob("*")
+        paths = presence.glob(self.path / folder, "*")
         return {x.name: x.stat().st_size for x in paths if x.suffix != ".partial"}
 
     def read(self, name: str) -> bytes:

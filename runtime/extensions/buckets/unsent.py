@@ -112,7 +112,7 @@ def _list_unsent(folder: Path) -> list[tuple[str, Path]]:
     The place does not exist if that owner has set aside another run.
     """
     location = _find_location(folder)
-    return [(x.name, x / location) for x in sorted(_find_unsent().glob("*"))]
+    return [(x.name, x / location) for x in presence.glob(_find_unsent(), "*")]
 
 
 def set_aside(folder: Path) -> Path | None:
@@ -164,7 +164,7 @@ def name_owner(pid: int) -> str:
     """Names this process's folder of copies, and clears those of ended processes."""
     owner = files.make_writer_id()
     host = owner.partition("-")[0]
-    for other in find_copies().glob("*-*-*"):
+    for other in presence.glob(find_copies(), "*-*-*"):
         with contextlib.suppress(OSError):
             age = read_clock(find_copies()) - other.stat().st_mtime
             is_abandoned = age > ABANDONED_SECONDS and not other.name.startswith(host)
@@ -286,7 +286,7 @@ def _gather_copies(folder: Path, bucket: Bucket, peers: Peers) -> list[_Copy]:
     with fail_together(peers):
         # This run has the lease, so every earlier start has ended, on whichever host it
         # ran. Its copies can thus be set aside or deleted.
-        for path in (x / location for x in find_copies().glob("*-*-*")):
+        for path in (x / location for x in presence.glob(find_copies(), "*-*-*")):
             record = _read_record(path)
             with contextlib.suppress(FileNotFoundError):  # Another rank was faster.
                 if record and record.store == store and not set_aside(path):

@@ -222,8 +222,8 @@ def _list_marked(objects: Iterable[str]) -> set[str]:
 def list_checkpoints(folder: Path) -> dict[str, str]:
     """Returns the digest of each complete checkpoint's manifest, by its folder."""
     digests = {}
-    for run in (folder, *folder.glob("student-*")):
-        for path in run.glob(f"checkpoints/*/{MANIFEST_FILE}"):
+    for run in (folder, *presence.glob(folder, "student-*")):
+        for path in presence.glob(run, f"checkpoints/*/{MANIFEST_FILE}"):
             name = path.parent.relative_to(folder).as_posix()
             with contextlib.suppress(FileNotFoundError):
                 if re.fullmatch(CHECKPOINT, name):

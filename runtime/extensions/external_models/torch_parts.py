@@ -10,7 +10,6 @@ all batch sizes, unless the code depends on that size.
 import contextlib
 import dataclasses
 import functools
-import inspect
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
@@ -21,6 +20,7 @@ from flax import nnx
 
 from diamond.compiler.step.batch_tree import name_nodes
 from diamond.compiler.step.task import count_gathered_parts, override_gather
+from diamond.dsl.signatures import read_signature
 from diamond.runtime.core.models.modes import find_loss_switches, pass_mode
 from diamond.runtime.core.tasks.loss_probe import ModelCall, ModelCalled
 from diamond.runtime.extensions.external_models.graphs import tracing
@@ -307,7 +307,7 @@ def convert_module(
 
 def _compute_logits(model: Any, x: Any) -> Any:
     """Calls a model on `x`, which may be a dict of its arguments."""
-    names = inspect.signature(getattr(type(model), "forward", model)).parameters
+    names = read_signature(getattr(type(model), "forward", model)).parameters
     is_named = isinstance(x, Mapping) and x.keys() <= names.keys()
     outputs = model(**x) if is_named else model(x)
     return getattr(outputs, "logits", outputs)

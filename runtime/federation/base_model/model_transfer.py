@@ -31,7 +31,7 @@ from diamond.dsl.vocabulary.external_models.imported import (
 )
 from diamond.runtime.actors.messages import is_count
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.base.storage import files
+from diamond.runtime.base.storage import files, presence
 from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.core.data.paths import is_hidden
 from diamond.runtime.extensions.external_models.imported.folder import (
@@ -116,7 +116,8 @@ def has_model(root: Path, folder: str, listing: Listing) -> bool:
     """
     path = root / folder
     # The user may have downloaded the weights before the site has joined.
-    is_vacant = path.is_dir() and {x.name for x in path.glob("*")} <= {DOWNLOAD_FOLDER}
+    names = {x.name for x in presence.glob(path, "*")}
+    is_vacant = path.is_dir() and names <= {DOWNLOAD_FOLDER}
     if is_vacant or not os.path.lexists(path):
         if may_create(root, folder):
             return False

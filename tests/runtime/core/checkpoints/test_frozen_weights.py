@@ -1,6 +1,10 @@
 """Frozen weights are stored once, and every way of reading a step finds them."""
 
+import contextlib
 import dataclasses
+import errno
+import itertools
+import os
 import shutil
 from collections import OrderedDict
 
@@ -162,6 +166,24 @@ def test_weights_that_are_deleted_during_a_run_are_written_again(store):
     shutil.rmtree(list_frozen(store)[0] / "state")
     store.save(4, state, {})
     assert_same(store.restore(4, state), state)
+
+
+@pytest.mark.parametrize("num_good_listings", range(4))
+def test_a_failed_listing_costs_no_frozen_weights(
+    store, monkeypatch, num_good_listings
+):
+    before, step, count = list_frozen(store), store.latest_step(), itertools.count()
+
+    def scandir(path, scandir=os.scandir):
+        is_own = str(path).rstrip("/") == str(store.directory)
+        if is_own and next(count) == num_good_listings:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return scandir(path)
+
+    with monkeypatch.context() as patch, contextlib.suppress(OSError, RunError):
+        patch.setattr(os, "scandir", scandir)
+        store._rotate(step, None)
+    assert before and list_frozen(store) == before
 
 
 def test_a_manifest_cannot_refer_outside_the_run(store):

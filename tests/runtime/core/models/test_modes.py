@@ -150,6 +150,21 @@ def test_a_loss_learns_the_mode():
     assert program.step(state, BATCH)[1]["loss"] == pytest.approx(X.mean() + 100)
 
 
+def test_annotations_may_name_what_only_a_type_checker_imports():
+    class Model(nnx.Module):
+        def __init__(self, rngs: Rngs):  # noqa: F821
+            self.w = nnx.Param(jnp.ones(()))
+
+        def __call__(self, x: Array, train: bool = True):  # noqa: F821
+            return self.w * x + 100 * train
+
+    def loss(model, batch: Batch):  # noqa: F821
+        return jnp.mean(model(batch["x"]))
+
+    program, state = start(Model, loss)
+    assert program.evaluate(state, BATCH)["loss"] == pytest.approx(X.mean())
+
+
 def test_the_weight_of_a_mean_follows_the_mode():
     def loss(model, batch, train=True):
         counts = (batch["y"] > 0) if train else (batch["y"] >= 0)

@@ -1,6 +1,8 @@
 import contextlib
+import errno
 import importlib
 import json
+import os
 import queue
 import re
 import shutil
@@ -112,6 +114,19 @@ def test_a_run_that_has_lost_its_lease_marks_no_checkpoint(memory):
     with pytest.raises(LeaseLostError):
         uploader.delete_checkpoints(kept, kept)
     assert not list_marks(memory)
+
+
+def test_a_checkpoint_that_cannot_be_listed_is_not_taken_for_deleted(
+    tmp_path, monkeypatch
+):
+    CheckpointStore(tmp_path / "checkpoints").save(1, {"x": 1}, {})
+
+    def scandir(path):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch, pytest.raises(OSError):
+        patch.setattr(os, "scandir", scandir)
+        publisher.list_checkpoints(tmp_path)
 
 
 def test_saves_go_on_while_the_store_is_away(memory):
