@@ -33,7 +33,7 @@ def default_generator(monkeypatch):
     options = compat.get_compiler_options()  # XLA has read its flags after this.
     if "xla_cpu_use_fusion_emitters" in compat.compilation.UNOPTIMIZED:
         options["xla_cpu_use_fusion_emitters"] = True
-    monkeypatch.setattr(compat.compilation, "get_compiler_options", lambda _: options)
+    monkeypatch.setattr(compat.compilation, "get_compiler_options", lambda *_: options)
     monkeypatch.setenv("XLA_FLAGS", "")
 
 
