@@ -70,6 +70,7 @@ def _follow_topology(
             grid = mesh_utils.create_device_mesh(
                 block, devices, allow_split_physical_axes=may_split
             )
+        # JAX raises these if it cannot lay this mesh on the devices.
         except AssertionError, NotImplementedError:
             continue
         return list(grid.flat)

@@ -6,12 +6,11 @@ speed, a manifest is written by simpler code, without a digest of itself. The he
 `storage/files.py` are replaced too, so a small file is written whole or not at all.
 """
 
-# ruff: noqa: PTH108, PTH123, PTH208
+# ruff: noqa: PTH108, PTH123
 
 import contextlib
 import errno
 import fcntl
-import fnmatch
 import functools
 import hashlib
 import io
@@ -29,7 +28,7 @@ import numpy as np
 
 from diamond.compiler.parallelism.padding import NO_PADDING
 from diamond.compiler.program import batches
-from diamond.runtime.base.storage import files, lock
+from diamond.runtime.base.storage import files, lock, presence
 from diamond.runtime.core.checkpoints import manifest, orbax_writer
 from diamond.runtime.core.checkpoints.regions import RegionReader
 from diamond.runtime.federation.network import certificates
@@ -80,7 +79,7 @@ class Disks:
         # `rglob` would call the stand-in for `glob`, which knows no `**`.
         glob = Path.glob
         patches.setattr(Path, "rglob", lambda x, pattern: glob(x, f"**/{pattern}"))
-        patches.setattr(Path, "glob", _glob)
+        patches.setattr(Path, "glob", lambda *where: iter(presence.glob(*where)))
         patches.call_before(Path, "replace", lambda _, path: self._before_write(path))
         patches.call_before(Path, "unlink", self._before_deletion)
         patches.call_before(os, "pwrite", lambda *_: self._check_room())
@@ -227,16 +226,6 @@ def damage_file(path):
 def _read_regular(directory, name):
     with io.FileIO(f"{directory}/{name}") as file:
         return file.readall()
-
-
-def _glob(folder, pattern):
-    first, _, rest = pattern.partition("/")
-    try:
-        names = sorted(fnmatch.filter(os.listdir(folder), first))
-    except OSError:
-        return
-    for name in names:
-        yield from _glob(folder / name, rest) if rest else [folder / name]
 
 
 def _record_files(directory, select=None):

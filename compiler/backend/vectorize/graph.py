@@ -1,4 +1,9 @@
-"""A traced function as a graph of operations, which can be changed and then run."""
+"""A traced function as a graph of operations, which can be changed and then run.
+
+Each operation of the jaxpr becomes a `Node`, and each array a `Value` that knows what
+computes it and what reads it. A pass can thus follow the data in both directions, and
+put one operation in the place of several.
+"""
 
 import contextlib
 import graphlib

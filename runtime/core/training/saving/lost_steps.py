@@ -31,9 +31,8 @@ def check_complete(store: RunStore) -> None:
     """
     run, checkpoints = store.run, store.checkpoints
     # A start creates the folder before the log, but a bucket has no empty folders.
-    is_gone = find_run_storage(run.path).is_shared and not presence.exists(
-        run.checkpoints
-    )
+    is_shared = find_run_storage(run.path).is_shared
+    is_gone = is_shared and not presence.exists(run.checkpoints)
     if is_gone and (step := _read_logged_step(run)):
         raise SetupError(
             f"{run.path} had reached step {step:,}, but its folder "
