@@ -122,7 +122,9 @@ class Schedule:
         for header, body in re.findall(r"^(\S.*)\{\n((?: .*\n)+)\}", text, re.M):
             name = "entry" if header.startswith("ENTRY") else header.split()[0][1:]
             instructions = filter(None, map(parse_instruction, body.splitlines()))
-            self._computations[name] = {each.name: each for each in instructions}
+            self._computations[name] = {
+                each.name: self._make_synchronous(each) for each in instructions
+            }
 
     def estimate_seconds(self, scope: Computation | None = None) -> float:
         """Returns the time of a computation, by default of the whole program."""
@@ -169,6 +171,16 @@ class Schedule:
             else:
                 total += self._count_flops(each, scope)
         return total
+
+    def _make_synchronous(self, instruction: Instruction) -> Instruction:
+        """Turns an asynchronous fusion into a plain one, and its end into a view."""
+        # Such a kernel runs on another stream, but takes the same memory's bandwidth.
+        if instruction.opcode == "fusion-start":
+            *_, root = self._find_body(instruction).values()
+            return instruction._replace(opcode="fusion", type=root.type)
+        if instruction.opcode == "fusion-done":
+            return instruction._replace(opcode="bitcast")
+        return instruction
 
     def _find_body(self, instruction: Instruction) -> Computation:
         keys = r"body|calls|to_apply|branch_computations|false_computation"

@@ -22,6 +22,20 @@ ENTRY %main (x: bf16[4096,4096]) -> bf16[4096,4096] {
   ROOT %whole = bf16[32768,4096]{1,0} all-gather-done(%sent)
 }
 """
+UPDATE = """
+%update (rows: u8[16,8388608], row: u8[1,8388608]) -> u8[16,8388608] {
+  %rows = u8[16,8388608]{1,0} parameter(0)
+  %row = u8[1,8388608]{1,0} parameter(1)
+  %zero = s32[] constant(0)
+  ROOT %new = u8[16,8388608]{1,0} dynamic-update-slice(%rows, %row, %zero, %zero)
+}
+
+ENTRY %main (all: u8[16,8388608], one: u8[1,8388608]) -> u8[16,8388608] {
+  %all = u8[16,8388608]{1,0} parameter(0)
+  %one = u8[1,8388608]{1,0} parameter(1)
+  FUSION
+}
+"""
 
 
 def test_a_collective_is_hidden_behind_enough_products():
@@ -33,6 +47,22 @@ def test_a_collective_is_hidden_behind_enough_products():
     assert long == pytest.approx(10 * 2 * 4096**3 / (0.7 * 989e12))
     slower = roofline.Schedule(PROGRAM.replace("TRIPS", "10"), "rtx3090")
     assert slower.estimate_seconds() == pytest.approx(long * 989 / 71)
+
+
+def test_a_fusion_on_another_stream_costs_what_it_would_on_the_first():
+    def estimate(*lines):
+        text = UPDATE.replace("FUSION", "\n  ".join(lines))
+        return roofline.Schedule(text).estimate_seconds()
+
+    rows, row = "u8[16,8388608]{1,0}", "u8[1,8388608]{1,0}"
+    call = "(%all, %one), kind=kLoop, calls=%update"
+    apart = estimate(
+        f"%begun = (({rows}, {row}), {rows}, u32[]) fusion-start{call}",
+        f"ROOT %ended = {rows} fusion-done(%begun)",
+    )
+    assert apart == estimate(f"ROOT %ended = {rows} fusion{call}")
+    # It reads one row and writes one row.
+    assert apart == pytest.approx(2 * 8388608 / (0.85 * ACCELERATORS["h100"].bandwidth))
 
 
 @pytest.mark.slow
