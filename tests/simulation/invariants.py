@@ -117,7 +117,8 @@ class Invariants:
             self.consent.note_recorded(list_kept(record))
             survey = self.survey()
             self.note_masked_saves(survey)
-            if max(set(self._recorded) - new, default=None) in survey.find_copied():
+            previous = max(set(self._recorded) - new, default=None)
+            if previous is None or previous in survey.find_copied():
                 # Nothing is saved during a pause for a chat, so nothing is copied.
                 self._nothing_to_copy_until = self._world.scheduler.now
             # A site may have lost its disk since it reported the save.
