@@ -742,6 +742,15 @@ _REPLICAS = {
         "coordinator sends model",
         starts=[0, 4],
     ),
+    "change_at_the_unevaluated_best_step": _write(
+        MASKED,
+        "records step 4",
+        (faults.kill, COORDINATOR),
+        (faults.change_rate, COORDINATOR),
+        "starts from step 4",
+        "has the model of step 4",
+        starts=[0, 4],
+    ),
     "best_step_in_another_folder": _write(
         REPLICAS,
         "records step 6",

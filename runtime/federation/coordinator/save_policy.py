@@ -143,7 +143,8 @@ class SavePolicy:
             return False
         return (
             self._controller.uses_evaluations
-            and step > self._record.changed_step
-            and step not in self._controller.evaluations
+            and step > 0
+            and step >= self._record.changed_step
+            and self._controller.lacks_evaluation(step)
             and self._spec.is_evaluated(step)
         )

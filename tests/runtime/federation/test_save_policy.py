@@ -25,7 +25,7 @@ ENDS = {"saves": True, "evaluates": True, "ends_run": True}
 LATE = 61  # By this second, the clock calls for the first save.
 
 
-def make_policy(layout, *, losses=(), former=(), **schedule):
+def make_policy(layout, *, losses=(), former=(), restart_step=None, **schedule):
     spec = mock.Mock(
         ReplicaSpec if layout == "replicas" else PipelineSpec,
         session=mock.Mock(
@@ -40,7 +40,10 @@ def make_policy(layout, *, losses=(), former=(), **schedule):
     )
     evaluations = {step: {"loss": loss} for step, loss in dict(losses).items()}
     controller = RunController(
-        TrainingSchedule(12, **schedule), evaluations, saved_steps=evaluations
+        TrainingSchedule(12, **schedule),
+        evaluations,
+        saved_steps=evaluations,
+        restart_step=restart_step,
     )
     return SavePolicy(spec, Record(former=list(former)), controller, now=0)
 
@@ -94,7 +97,11 @@ def test_what_is_due(layout, step, given, saves, evaluates):
         ({}, 8, RESTORES, False),  # The replicas differ there.
         ({"keep": None}, 4, RESTORES, False),
         ({"losses": {4: 0.5}}, 4, RESTORES, False),
-        ({"former": [FormerSettings(4, {})]}, 4, RESTORES, False),
+        ({}, 0, RESTORES, False),
+        # Only another loss or other data keep the step of a change from being the best.
+        ({"former": [FormerSettings(4, {})]}, 4, RESTORES, True),
+        ({"former": [FormerSettings(4, {})], "restart_step": 4}, 4, RESTORES, False),
+        ({"former": [FormerSettings(8, {})]}, 4, RESTORES, False),
     ],
 )
 def test_replicas_make_up_an_evaluation_that_keep_needs(run, step, given, evaluates):
