@@ -23,7 +23,7 @@ from tests.helpers.deep_graphs import make_model, write_deep_model
 LM = """model transformer {
       layers = 3; width = 24; heads = 2; context = 4; vocabulary = 256; %s
     }
-    data text { batch = 4; held_out = 0.0002 }"""
+    data text { files = "corpus.txt"; batch = 4; held_out = 0.1 }"""
 DENSE = LM % "kv_heads = 1; expansion = 1.125"
 MIXTURE = LM % "experts = 3; top_k = 2; expansion = 1.5"
 IMPORTED = 'model imported { folder = "deep" }\ndata digits { batch = 4 }'
@@ -48,6 +48,9 @@ def train(root, case):
     lora = f"lora(rank = 3, base = {base})" if base else "lora(rank = 3)"
     scheme, _ = load_text(f"{text}\ntrain {{ {settings}; adapt = {lora} }}")
     write_deep_model(root / "deep", make_model())
+    # How much a model magnifies bf16's rounding depends on what it has learned, and the
+    # default corpus changes with the version of Python.
+    (root / "corpus.txt").write_text(" ".join(map(str, range(500))))
     return scheme, diamond.run(scheme, root / "run", root=root)
 
 
