@@ -129,7 +129,8 @@ def draw_find(paths: list[Path], replay: Replay, found: tuple[int, int]) -> Imag
     )
 
     def box(row: int, column: int) -> tuple[int, ...]:
-        return 4 * column, 4 * row, 4 * (column + SIDE), 4 * (row + SIDE)
+        left, top = 4 * int(column), 4 * int(row)  # Pillow refuses NumPy's integers.
+        return left, top, left + 4 * SIDE, top + 4 * SIDE
 
     place = box(replay.row, replay.column)
     hidden.paste(shown.crop(place), place)
