@@ -9,7 +9,6 @@ The loop rounds differently, and gains only if the step donates its state. It is
 therefore traced only under `fuse_updates`. Estimates and sites see the plain optimizer.
 """
 
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -55,9 +54,7 @@ def should_fuse(params: Any) -> bool:
     """Returns whether the update of these parameters should use `run_fused`."""
     return (
         _is_enabled.get()
-        # These flags and limits select XLA's older code generator, which aborts on
-        # such a loop.
-        and "fusion_emitters" not in os.environ.get("XLA_FLAGS", "")
+        # Under a limit, a short build matters most, and fusing takes further traces.
         and not get_optimization_limits()
         and any(x.size >= MIN_SIZE for x in jax.tree.leaves(params))
         and not needs_fallback(Fallback.UNFUSED_UPDATE)

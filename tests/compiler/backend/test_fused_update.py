@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.compiler.backend import compat, fused_update
+from diamond.compiler.backend import fused_update
 from diamond.dsl.load import load_text
 from tests.helpers.lost_names import lose_name
 
@@ -25,16 +25,6 @@ CASES = {
     "optimistic": ("optimizer = optimistic_adam_v2(lr = 0.01)", 4),
     "adagrad": ("optimizer = adagrad(lr = 0.01)", 0),  # It has a condition per value.
 }
-
-
-@pytest.fixture(autouse=True)
-def default_generator(monkeypatch):
-    """Undoes the choice of XLA's older code generator in `conftest.py`."""
-    options = compat.get_compiler_options()  # XLA has read its flags after this.
-    if "xla_cpu_use_fusion_emitters" in compat.compilation.UNOPTIMIZED:
-        options["xla_cpu_use_fusion_emitters"] = True
-    monkeypatch.setattr(compat.compilation, "get_compiler_options", lambda *_: options)
-    monkeypatch.setenv("XLA_FLAGS", "")
 
 
 def train(monkeypatch, text, has_avx512):
@@ -73,13 +63,6 @@ def test_each_large_weight_gets_one_loop_with_the_plain_results(monkeypatch, nam
 def test_several_devices_keep_the_plain_loops(monkeypatch):
     text = f"train {{ {ADAMW} }}\nmesh {{ chip = 2 }}\nreplicas over chip {{}}"
     assert "overwrite_in_one_loop" not in train(monkeypatch, text, True)[1]
-
-
-@pytest.mark.slow
-def test_so_does_the_older_code_generator(monkeypatch):
-    monkeypatch.setenv("XLA_FLAGS", "--xla_cpu_use_fusion_emitters=false")
-    _, entry = train(monkeypatch, f"train {{ {ADAMW} }}", True)
-    assert "overwrite_in_one_loop" not in entry
 
 
 def test_so_does_a_jax_that_cannot_write_a_fusion(monkeypatch):

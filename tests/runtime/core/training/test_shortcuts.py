@@ -135,8 +135,6 @@ def test_a_users_model_is_evaluated_in_the_batches_of_a_run():
 
 
 def test_no_update_is_fused_while_optimization_is_limited(monkeypatch):
-    # XLA's older code generator aborts the process on a fused update.
-    monkeypatch.setenv("XLA_FLAGS", "")
     monkeypatch.setattr(fused_update, "is_tuned_for_avx512", lambda: True)
     weight = np.zeros(fused_update.MIN_SIZE)
     with fused_update.fuse_updates(make_mesh((1,), ("one",), jax.devices()[:1])):
