@@ -77,12 +77,14 @@ def test_two_machines_survive_a_kill_with_the_losses_of_one_process(tmp_path):
 @pytest.mark.parametrize("example", ["two_sites", "zero", "pipeline"])
 def test_examples_survive_a_kill(tmp_path, example, num_hosts):
     scheme = EXAMPLES / f"{example}.diamond"
-    overrides = ("train.steps=21", "train.checkpoint=6")
+    # Several processes add in another order. In fp32, that can move a value across one
+    # of int8's rounding boundaries, after which the runs drift apart.
+    overrides = ("train.steps=21", "train.checkpoint=6", "train.precision=fp64")
     options = [f"--set={each}" for each in overrides]
     with links.opened(hosts=num_hosts) as network:
         kill_and_resume(network.hosts, scheme, tmp_path / "many", *options)
     expected = train_alone(scheme, tmp_path / "one", overrides)
-    assert read_losses(tmp_path / "many") == pytest.approx(expected, rel=1e-5)
+    assert read_losses(tmp_path / "many") == pytest.approx(expected, rel=1e-9)
 
 
 def name_as_debian_does(host):
