@@ -11,6 +11,7 @@ from diamond.compiler.cost.step_time import StepTime, add_times, estimate_step_t
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary import Price, Scheme
 from diamond.dsl.vocabulary.hardware import Device
+from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.members import (
     find_outer_replicas,
     has_unpaced_members,
@@ -90,8 +91,9 @@ def _estimate_unequal_paces(scheme: Scheme, plan: Plan, machine: Machine) -> Ste
         )
         for rank in range(plan.axes[0].size)
     ]
+    rule = find_outer_replicas(scheme).consistency
     # A buffer takes updates of any age.
-    limit = getattr(find_outer_replicas(scheme).consistency, "max_staleness", math.inf)
+    limit = get_setting(rule, "max_staleness", math.inf)
     return add_times(times, weigh_members([time.seconds for time in times], limit))
 
 

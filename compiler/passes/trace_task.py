@@ -68,6 +68,7 @@ from diamond.dsl.legality.parallelism.dims import (
 from diamond.dsl.legality.timeline import iter_own_codecs, iter_phases
 from diamond.dsl.legality.training import count_batch_parts
 from diamond.dsl.vocabulary import AllReduce, Scheme, Tensor
+from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.queries.traits import optimizes_at_server
 from diamond.dsl.vocabulary.registry import term_name
@@ -194,7 +195,7 @@ def _check_clients(plan: Plan, task: Task) -> None:
             "give the scheme your arrays through a `@diamond.data` function"
         )
     rules = (x.consistency for x in plan.agreements if x.axis == axis.name)
-    is_kept = any(getattr(rule, "state", "keep") == "keep" for rule in rules)
+    is_kept = any(get_setting(rule, "state", "keep") == "keep" for rule in rules)
     if is_kept and axis.clients > axis.size and task.optimizer_traits.has_eval_params:
         raise ValueError(
             "a schedule-free optimizer keeps weights in its state, which would take a "

@@ -67,6 +67,21 @@ def get_term_kind(term: object) -> type:
     return type(term).__bases__[0] if isinstance(term, PluginTerm) else type(term)
 
 
+def get_setting(term: object, name: str, default: Any) -> Any:
+    """Returns a setting that only some kinds of term have, or else `default`.
+
+    A plugin's own parameter of that name is not the setting, and may mean anything.
+
+    Example:
+        >>> rule = make_term(lambda every=5, state="warm": None, PluginRule)()
+        >>> get_setting(rule, "every", 1), get_setting(rule, "state", "keep")
+        (5, 'keep')
+    """
+    if isinstance(term, PluginTerm) and not hasattr(get_term_kind(term), name):
+        return default
+    return getattr(term, name, default)
+
+
 def describe_common_defaults(term: PluginTerm) -> str:
     """Returns the defaults that a function gives to the settings of its kind.
 

@@ -10,7 +10,7 @@ from diamond.compiler.plan import Agreement, MeshAxis, Plan
 from diamond.dsl import vocabulary
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary.optax.call import Call
-from diamond.dsl.vocabulary.plugins import PluginRule
+from diamond.dsl.vocabulary.plugins import PluginRule, get_setting
 from diamond.dsl.vocabulary.queries.traits import (
     exchanges_gradients,
     is_choco,
@@ -187,7 +187,7 @@ def describe_period(agreement: Agreement) -> str:
         text += f" in {rule.fragments} fragments"
     if delay := getattr(rule, "delay", 0):
         return f"{text}, applied {format_count(delay, 'step')} late"
-    if age := getattr(rule, "max_staleness", 0) or getattr(rule, "bound", 0):
+    if age := get_setting(rule, "max_staleness", 0) or get_setting(rule, "bound", 0):
         return f"{text}, up to {format_count(age, 'step')} stale"
     return text
 

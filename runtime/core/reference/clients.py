@@ -19,7 +19,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.step.task import COHORT
-from diamond.dsl.vocabulary.plugins import PluginRule, name_functions
+from diamond.dsl.vocabulary.plugins import PluginRule, get_setting, name_functions
 from diamond.dsl.vocabulary.queries.traits import keeps_statistics
 from diamond.runtime.core.reference import jax_ops, vectors
 from diamond.runtime.core.reference.batches import Batch
@@ -175,7 +175,8 @@ def _mark_own(axis: ReplicaAxis, state: ReferenceState, *, has_epochs: bool) -> 
 
 
 def _get_policy(axis: ReplicaAxis) -> str:
-    return getattr(axis.agreements[0].consistency, "state", "keep")
+    policy: str = get_setting(axis.agreements[0].consistency, "state", "keep")
+    return policy
 
 
 def _mark_moments(opt_state: Any, params: Tree) -> Any:

@@ -16,6 +16,7 @@ from typing import Any
 import jax
 
 from diamond.dsl.vocabulary import AllReduce
+from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.runtime.core.reference import compression, jax_ops
 from diamond.runtime.core.reference.centralization.registry import exchange_group
 from diamond.runtime.core.reference.centralization.robust import take_median
@@ -77,6 +78,7 @@ def average_over(
         [packed] if len(shards) == 1 else list(packed)
         for packed in state.codec_states(axis, fragment_index)
     ]
+    unsent = get_setting(agreement.consistency, "unsent", "")
     for group, (device, shard) in itertools.product(axis.groups, enumerate(shards)):
         messages = [take_slices(inputs[member], shard) for member in group]
         context = axis.make_context(group, paths, exchange_index)
@@ -88,7 +90,7 @@ def average_over(
             replace(
                 context,
                 weights=list_weights(axis, state.step),
-                is_unsent_kept=getattr(agreement.consistency, "unsent", "") == "keep",
+                is_unsent_kept=unsent == "keep",
             ),
         )
         for rank, member in enumerate(group):

@@ -6,6 +6,7 @@ from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.compiler.program.explanation.roles import describe_role, name_role
 from diamond.dsl import vocabulary as v
+from diamond.dsl.vocabulary.plugins import PluginRule, make_term
 
 
 def describe(block=None, size=4, **settings):
@@ -81,6 +82,13 @@ def test_every_rule_has_a_name_of_its_own():
     ]
     names = {describe(v.Replicas("a", consistency=x)).split(":")[0] for x in rules}
     assert len(names) == len({type(rule).__name__ for rule in rules}) >= 7
+
+
+def test_a_plugins_own_settings_are_not_taken_for_staleness():
+    def clipped(every=5, bound=2.0, max_staleness=3): ...
+
+    rule = make_term(clipped, PluginRule)()
+    assert describe(v.Replicas("a", consistency=rule)).endswith("every 5 steps")
 
 
 def test_strategies_say_what_they_shard():
