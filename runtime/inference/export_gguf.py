@@ -133,7 +133,10 @@ def write_gguf_adapter(
         command += ["--jinja", "--chat-template-file", str(template_path)]
     command += _list_options(run, end_token)
     base = name_base(run.scheme) or "the frozen weights"
-    note(f"to use them, with any GGUF of {base} as BASE.gguf:\n  {shlex.join(command)}")
+    note(
+        f"to use the adapters, with any GGUF of {base} as BASE.gguf:\n"
+        f"  {shlex.join(command)}"
+    )
     if modelfile is None:
         modelfile_path.unlink(missing_ok=True)  # It would have another run's template.
         return
