@@ -150,7 +150,8 @@ def _delete_copies(directory: Path) -> None:
     If setting one aside fails, nothing is deleted.
     """
     with contextlib.suppress(OSError):
-        for path in sorted(directory.rglob(RUN_INFO_FILE), key=lambda x: len(x.parts)):
+        infos = [x for x in presence.list_tree(directory) if x.name == RUN_INFO_FILE]
+        for path in sorted(infos, key=lambda x: len(x.parts)):
             # The student of a distillation has a folder inside its teacher's run. That
             # folder has no record, and moves with the teacher's.
             is_student = path.parent.name.startswith("student-")

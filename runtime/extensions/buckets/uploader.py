@@ -259,8 +259,14 @@ def list_below(root: Path, directory: Path) -> list[str]:
 
     It is no error if files are added or deleted meanwhile.
     """
+
+    def raise_unless_deleted(error: OSError) -> None:
+        # A checkpoint would otherwise get its manifest without some of its shards.
+        if not isinstance(error, FileNotFoundError | NotADirectoryError):
+            raise error
+
     return [
         Path(parent, name).relative_to(root).as_posix()
-        for parent, _, names in os.walk(directory)
+        for parent, _, names in os.walk(directory, onerror=raise_unless_deleted)
         for name in names
     ]

@@ -1,4 +1,5 @@
 import contextlib
+import errno
 import json
 import os
 import shutil
@@ -11,7 +12,7 @@ from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.bucket_paths import find_copies
 from diamond.runtime.extensions.buckets import bucket_copy, publisher, unsent
 from diamond.runtime.extensions.buckets.errors import AwayError
-from diamond.runtime.extensions.buckets.uploader import Uploader
+from diamond.runtime.extensions.buckets.uploader import Uploader, list_below
 from diamond.runtime.failures import RunError
 from tests.helpers.buckets import (
     URL,
@@ -52,6 +53,18 @@ def start_a_command():
     bucket_copy.unsent.name_owner.__wrapped__(os.getpid())
 
 
+def fail_a_listing(patch, folder):
+    """Lets the disk fail the next time that `folder` is listed."""
+    errors = [OSError(errno.EIO, os.strerror(errno.EIO))]
+
+    def scandir(path, scandir=os.scandir):
+        if errors and str(path).rstrip("/") == str(folder):
+            raise errors.pop()
+        return scandir(path)
+
+    patch.setattr(os, "scandir", scandir)
+
+
 def list_manifests():
     paths = find_copies().parent.rglob("MANIFEST.json")
     own = to_run_path(URL)
@@ -70,6 +83,22 @@ def test_the_next_run_resumes_from_what_a_killed_one_had_not_sent(memory, host):
     assert (open_to_read(URL) / "metrics.jsonl").read_text() == '{"step": 3}\n'
     assert notes == [f"sent the checkpoints that an earlier start had saved to {URL}"]
     assert list_manifests() == []
+
+
+def test_a_killed_runs_copy_that_cannot_be_listed_is_not_deleted(memory, monkeypatch):
+    dead = kill_a_run(memory)
+    with monkeypatch.context() as patch:
+        fail_a_listing(patch, dead / "s3")
+        start_a_command()
+    assert list_manifests() == [2, 3]
+
+
+def test_shards_that_cannot_be_listed_are_not_taken_for_sent(tmp_path, monkeypatch):
+    shards = tmp_path / "step-00000001/state/params"
+    shards.mkdir(parents=True)
+    fail_a_listing(monkeypatch, shards)
+    with pytest.raises(OSError, match=os.strerror(errno.EIO)):
+        list_below(tmp_path, shards.parent)
 
 
 @pytest.mark.parametrize("change", ["trained", "deleted"])
