@@ -24,6 +24,10 @@ from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.state.record import Record
 
+# The settings with these words in their names decide what an evaluation measures. Those
+# of the replicas also decide when one is due, and whether the sites then agree.
+_MEASURING_FIELDS = "data", "train.loss", "replicas over"
+
 
 def find_first_save(given: Instruction, previous: Instruction) -> int | None:
     """Returns the first step that a stage may save, if it begins to train now."""
@@ -144,7 +148,19 @@ class SavePolicy:
         return (
             self._controller.uses_evaluations
             and step > 0
-            and step >= self._record.changed_step
             and self._controller.lacks_evaluation(step)
             and self._spec.is_evaluated(step)
+            and self._may_evaluate_now(step)
+        )
+
+    def _may_evaluate_now(self, step: int) -> bool:
+        """Returns whether the present settings measure a step as its own would have."""
+        if step != self._record.changed_step:
+            return step > self._record.changed_step
+        saved = self._record.find_meta(step).get("fields", {})
+        current = self._spec.meta["fields"]
+        return all(
+            saved.get(name) == current.get(name)
+            for name in saved | current
+            if any(word in name for word in _MEASURING_FIELDS)
         )

@@ -25,7 +25,7 @@ ENDS = {"saves": True, "evaluates": True, "ends_run": True}
 LATE = 61  # By this second, the clock calls for the first save.
 
 
-def make_policy(layout, *, losses=(), former=(), restart_step=None, **schedule):
+def make_policy(layout, *, losses=(), former=(), **schedule):
     spec = mock.Mock(
         ReplicaSpec if layout == "replicas" else PipelineSpec,
         session=mock.Mock(
@@ -34,18 +34,20 @@ def make_policy(layout, *, losses=(), former=(), restart_step=None, **schedule):
         grid=SiteGrid(num_replicas=3, num_stages=1 if layout == "replicas" else 2),
         quorum=Quorum(2) if layout == "quorum" else None,
         num_steps=12,
+        meta={"fields": {}},
         is_evaluated=lambda step, ends_run=False: step % 4 == 0,
         is_round_end=lambda step: True,
         sites_agree=lambda step: step != 8,
     )
     evaluations = {step: {"loss": loss} for step, loss in dict(losses).items()}
     controller = RunController(
-        TrainingSchedule(12, **schedule),
-        evaluations,
-        saved_steps=evaluations,
-        restart_step=restart_step,
+        TrainingSchedule(12, **schedule), evaluations, saved_steps=evaluations
     )
     return SavePolicy(spec, Record(former=list(former)), controller, now=0)
+
+
+def change(step, field):
+    return {"former": [FormerSettings(step, {"fields": {field: "another"}})]}
 
 
 def decide(policy, step, *, now=0, site=0, first_save=0, kind=Train, **fields):
@@ -98,10 +100,11 @@ def test_what_is_due(layout, step, given, saves, evaluates):
         ({"keep": None}, 4, RESTORES, False),
         ({"losses": {4: 0.5}}, 4, RESTORES, False),
         ({}, 0, RESTORES, False),
-        # Only another loss or other data keep the step of a change from being the best.
-        ({"former": [FormerSettings(4, {})]}, 4, RESTORES, True),
-        ({"former": [FormerSettings(4, {})], "restart_step": 4}, 4, RESTORES, False),
-        ({"former": [FormerSettings(8, {})]}, 4, RESTORES, False),
+        (change(4, "train.optimizer"), 4, RESTORES, True),
+        (change(8, "train.optimizer"), 4, RESTORES, False),
+        (change(4, "train.loss"), 4, RESTORES, False),
+        (change(4, "data contents"), 4, RESTORES, False),
+        (change(4, "replicas over site: centralization"), 4, RESTORES, False),
     ],
 )
 def test_replicas_make_up_an_evaluation_that_keep_needs(run, step, given, evaluates):
