@@ -17,6 +17,7 @@ from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import CrossEntropy, Population, Table, Train
 from diamond.dsl.vocabulary.evaluation import is_lower_better
+from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.runtime.base.storage.run_layout import RunDirectory
@@ -86,7 +87,7 @@ def preflight(
     idle = describe_idle_settings(train, data)
     for warning in (*idle, *describe_narrow_arithmetic(data, task)):
         note(as_warning(warning))
-    if (ignore := getattr(train.loss, "ignore", None)) is not None:
+    if (ignore := get_setting(train.loss, "ignore", None)) is not None:
         targets = np.asarray(data.held_out().get("y", ()))
         if targets.size and (targets == ignore).all():
             raise DataError(

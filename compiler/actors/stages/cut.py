@@ -65,6 +65,7 @@ from diamond.compiler.step.task import (
 from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.legality.fixes import use_zero
 from diamond.dsl.vocabulary import Bottleneck, Scheme
+from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
 
@@ -121,7 +122,8 @@ class StagePart(NamedTuple):
 
 def get_bottleneck(scheme: Scheme) -> Bottleneck | None:
     """Returns the narrow boundaries of a scheme's model, if it has any."""
-    return getattr(scheme.model, "boundary", None)
+    bottleneck: Bottleneck | None = get_setting(scheme.model, "boundary", None)
+    return bottleneck
 
 
 class StageFunction:

@@ -171,7 +171,7 @@ def describe_codec(codec: object) -> str:
             return f" in {term_name(codec)}"
         case vocabulary.PowerSgd(rank=rank):
             return f" as powersgd (rank {rank})"
-    density = getattr(codec, "density", None)
+    density = get_setting(codec, "density", None)
     share = f" ({100 * density:.3g}%)" if isinstance(density, float) else ""
     return f" as {term_name(codec)}{share}"
 

@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from diamond.dsl import vocabulary as terms
 from diamond.dsl.vocabulary import Local, Nesterov, Replicas, Scheme, TileTopK
+from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.runtime.tools.autoconfig import priors
 from diamond.runtime.tools.autoconfig.priors import EXACT, Penalty
@@ -111,7 +112,7 @@ def scale_penalty(small: Penalty, scheme: Scheme, num_parameters: int) -> Penalt
             guess *= math.exp(PER_DOUBLED_PERIOD * doublings)
             what = "a period that adapts" if adapts else "such messages at this size"
             penalty = _add_unknown(penalty, f"for {what}", guess)
-    if getattr(scheme.model, "boundary", None):
+    if get_setting(scheme.model, "boundary", None):
         # All candidates have the same bottleneck, so it plays no part in the ranking.
         return _add_unknown(penalty, "against the model without a bottleneck", 1.0)
     return penalty

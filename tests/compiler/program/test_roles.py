@@ -6,7 +6,7 @@ from diamond.compiler.plan import MeshAxis, Plan
 from diamond.compiler.plan.agreements import merge_schedules
 from diamond.compiler.program.explanation.roles import describe_role, name_role
 from diamond.dsl import vocabulary as v
-from diamond.dsl.vocabulary.plugins import PluginRule, make_term
+from diamond.dsl.vocabulary.plugins import PluginCodec, PluginRule, make_term
 
 
 def describe(block=None, size=4, **settings):
@@ -89,6 +89,13 @@ def test_a_plugins_own_settings_are_not_taken_for_staleness():
 
     rule = make_term(clipped, PluginRule)()
     assert describe(v.Replicas("a", consistency=rule)).endswith("every 5 steps")
+
+
+def test_a_plugins_own_density_is_not_taken_for_a_share():
+    def thinned(density=4.0): ...
+
+    codec = make_term(thinned, PluginCodec)()
+    assert "%" not in describe(v.Replicas("a", compression=codec))
 
 
 def test_strategies_say_what_they_shard():
