@@ -22,6 +22,7 @@ import pytest
 
 from diamond.compiler.step.task import Task
 from diamond.dsl.diagnostics.codes import read_sections
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
 from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.programs import program_of
@@ -83,6 +84,23 @@ def test_one_choice_that_is_not_the_default(precision: str, part: int) -> None:
 @pytest.mark.sweep(count=500, fixed=range(3))
 def test_a_drawn_scheme(seed: int) -> None:
     _check(products.drawn(1, "fp64", seed), "fp64")
+
+
+@pytest.mark.fast_cases("synchronous")
+@pytest.mark.parametrize(
+    "rule", ["synchronous", "asynchronous(max_staleness = 2)", "local(every = 2)"]
+)
+def test_stragglers_after_the_warm_up_of_powersgd(rule: str) -> None:
+    scheme, _ = load_text(f"""
+        train {{ optimizer = adam(lr = 0.003); steps = 20; precision = fp64 }}
+        mesh {{ chip = 3 }}
+        replicas over chip {{
+          centralization = parameter_server(backup = 1)
+          consistency = {rule}
+          compression = powersgd(start = 4)
+        }}
+    """)
+    _check([scheme], "fp64")
 
 
 # The share of entries that round the other way is bounded over many schemes together.

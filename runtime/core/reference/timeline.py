@@ -28,8 +28,10 @@ from diamond.dsl.vocabulary import (
     Local,
     NoCompression,
     OneBit,
+    ParameterServer,
     Phase,
     Population,
+    PowerSgd,
     Quorum,
     Replicas,
     Scheme,
@@ -113,7 +115,7 @@ class Agreement:
         return (num_steps - self._get_offset(fragment_index)) % self.every == 0
 
     def count_exchanges(self, step: int, fragment_index: int | None = None) -> int:
-        """Counts a fragment's exchanges in the steps `[codec_state_start, step)`.
+        """Counts a fragment's exchanges before `step`, since the codec's state began.
 
         Example:
             >>> rule = Local(every=4, fragments=2)
@@ -121,12 +123,18 @@ class Agreement:
             >>> [agreement.count_exchanges(step, 0) for step in range(8)]
             [0, 0, 1, 1, 1, 1, 2, 2]
         """
+        start = self.codec_state_start
+        # A server draws its stragglers by a count in that state, and PowerSGD replaces
+        # the state of its uncompressed warm-up.
+        has_server = isinstance(self.centralization, ParameterServer)
+        if has_server and isinstance(self.codec_at(step), PowerSgd):
+            start = max(start, self.codec_start + self.compression.start)
         if self.course:
-            return sum(map(self.is_due, range(self.codec_state_start, step)))
+            return sum(map(self.is_due, range(start, step)))
         # Shift the ages so that the fragment's exchanges complete at multiples of the
         # period, then count the multiples in between.
         shift = self.every - self._get_offset(fragment_index)
-        age, age_at_start = self.age_at(step), self.age_at(self.codec_state_start)
+        age, age_at_start = self.age_at(step), self.age_at(start)
         return (age + shift) // self.every - (age_at_start + shift) // self.every
 
     def codec_at(self, step: int) -> Term:
