@@ -14,6 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 import diamond
+from diamond.compiler.backend.compat import get_compiler_options
 from diamond.compiler.program.estimation.estimates import add_activation_memory
 from diamond.compiler.program.executables import add_shardings
 from diamond.compiler.program.footprints import HeldOut
@@ -168,7 +169,8 @@ def compile_large(name):
     batch = add_shardings(
         dict(executables.batch_shapes), specs.eval_batch, program.mesh
     )
-    evaluation = executables.measure.lower(params, batch).compile()
+    lowered = executables.measure.lower(params, batch)
+    evaluation = lowered.compile(get_compiler_options(program.mesh, lowered))
     return program, executables.compile_step(frozenset()), evaluation
 
 
