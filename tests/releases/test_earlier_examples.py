@@ -14,6 +14,8 @@ RELEASES = sorted({path.parts[0] for path in FILES})
 # These programs of the first release have been rewritten since. Each has its bound on
 # the losses that it returns.
 REWRITTEN = {"embed.py": 0.01, "own_tensor.py": 0.01, "own_pipeline.py": 0.5}
+# These functions call nothing of Diamond, and changed along with another library.
+WITHOUT_DIAMOND = {"draw_find"}
 
 
 @pytest.mark.filterwarnings(r"ignore:D\d+")
@@ -49,7 +51,11 @@ def list_definitions(source):
         if isinstance(node, ast.FunctionDef | ast.ClassDef) and ast.get_docstring(node):
             node.body = node.body[1:]
     kinds = ast.Assign | ast.FunctionDef | ast.ClassDef
-    return {ast.unparse(node) for node in module.body if isinstance(node, kinds)}
+    return {
+        ast.unparse(node)
+        for node in module.body
+        if isinstance(node, kinds) and getattr(node, "name", "") not in WITHOUT_DIAMOND
+    }
 
 
 def test_all_other_programs_are_among_the_present_examples():
