@@ -39,6 +39,7 @@ from diamond.compiler.plan import (
 from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
 from diamond.compiler.step.replica_gradient import PipelineFn, ShardedModel
 from diamond.compiler.step.task import Batch, Params, Task
+from diamond.compiler.step.xla_indexing import constrain_indexing
 from diamond.dsl import vocabulary
 
 _LAYER_STRATEGIES = vocabulary.Tensor | vocabulary.Sequence | vocabulary.Expert
@@ -82,7 +83,8 @@ class XlaPartition(NamedTuple):
         if not manual:
             return body_in_mesh
         specs = keep_axes(in_specs, manual), keep_axes(out_specs, manual)
-        return shard_map(constrained_body, mesh, folding, *specs, manual)
+        mapped = shard_map(constrained_body, mesh, folding, *specs, manual)
+        return constrain_indexing(mapped) if len(automatic) > 1 else mapped
 
     def take_over(self, model: ShardedModel, is_manual: bool = False) -> ShardedModel:
         """Returns a model that leaves `axes` to XLA, for a body of `shard_map`.
@@ -204,14 +206,14 @@ def find_partition(axes: Sequence[MeshAxis], task: Task) -> XlaPartition | None:
             "for this is not built yet: remove its `compression`"
         )
     others = [a for a in axes if not a.holds_replicas and a not in causes]
-    # Beside a manual axis, XLA (JAX 0.10.2) aborts the process on a lookup if one
-    # automatic axis shards its indices, and another its vocabulary.
-    is_lookup_unsafe = (
+    # Beside the replicas' manual axis, a second automatic axis would make each device
+    # gather the logits of the whole vocabulary, as `xla_indexing.py` explains.
+    would_gather_logits = (
         any(axis.holds_replicas for axis in axes)
         and any(isinstance(axis.strategy, vocabulary.Tensor) for axis in causes)
         and "vocab" in jax.tree.leaves(task.dims)
     )
-    takes_zero = all(axis.zero for axis in others) and not is_lookup_unsafe
+    takes_zero = all(axis.zero for axis in others) and not would_gather_logits
     # All axes of ZeRO cut the same dim, so they are all automatic if one of them is.
     if takes_zero or any(axis.zero for axis in causes):
         causes = [*(axis for axis in others if axis.zero), *causes]

@@ -39,6 +39,9 @@ from diamond.compiler.backend.compat.jaxprs import read_atom as read_atom
 from diamond.compiler.backend.compat.jaxprs import (
     replace_equations as replace_equations,
 )
+from diamond.compiler.backend.compat.jaxprs import (
+    rewrite_equations as rewrite_equations,
+)
 from diamond.compiler.backend.compat.jaxprs import run_equations as run_equations
 from diamond.compiler.backend.compat.jaxprs import run_jaxpr as run_jaxpr
 from diamond.compiler.backend.compat.jaxprs import unwrap_jaxpr as unwrap_jaxpr

@@ -41,6 +41,25 @@ def replace_equations(jaxpr: Any, equations: Sequence[core.JaxprEqn]) -> Any:
     return jaxpr.replace(eqns=equations)
 
 
+def rewrite_equations(
+    jaxpr: core.Jaxpr, rewrite: Callable[[core.JaxprEqn], core.JaxprEqn]
+) -> core.Jaxpr:
+    """Returns a jaxpr with `rewrite` applied to each equation, also of sub-jaxprs."""
+
+    def visit(value: Any) -> Any:
+        if type(value) is tuple:  # It may hold the branches of a `cond`.
+            return tuple(map(visit, value))
+        if not isinstance(value, core.Jaxpr):
+            return value
+        equations = [
+            rewrite(each.replace(params={k: visit(x) for k, x in each.params.items()}))
+            for each in value.eqns
+        ]
+        return replace_equations(value, equations)
+
+    return cast(core.Jaxpr, visit(jaxpr))
+
+
 def is_var(atom: Any) -> bool:
     """Returns whether an operand in a jaxpr is a variable, and no literal."""
     return not isinstance(atom, core.Literal)

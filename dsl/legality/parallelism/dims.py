@@ -26,7 +26,6 @@ from diamond.dsl.legality.finding import (
     suggest_multiple,
     warn_no_effect,
 )
-from diamond.dsl.legality.parallelism.pipeline import report_stage_conflict
 from diamond.dsl.vocabulary import Term, parallelism
 from diamond.dsl.vocabulary.parallelism import (
     ANNOTATED_EXPERT,
@@ -253,7 +252,6 @@ def check_parameters(
         ('D109', 'a multiple of 4, such as 4 or 8')
     """
     yield from _check_layer_arguments(scheme)
-    yield from _check_axes_in_stages(scheme)
     for axis, strategy in iter_active_strategies(scheme, Tensor, Expert):
         findings = list(_check_rules_match(scheme, [param.path for param in params]))
         for param in params:
@@ -276,30 +274,6 @@ def _check_layer_arguments(scheme: Scheme) -> Iterator[Finding]:
                     ("parallelism", axis.name, name),
                     help=f"remove `{name}`",
                 )
-
-
-def _check_axes_in_stages(scheme: Scheme) -> Iterator[Finding]:
-    """Lets XLA's partitioner have only one mesh axis within the stages of a pipeline.
-
-    Over two axes beside a manual one, it ends the process at a lookup in a sharded dim,
-    as of the targets' logits (seen with jax 0.10.2).
-    """
-    kinds = Tensor, parallelism.Sequence, Expert
-    taken: list[tuple[Axis, Term]] = list(iter_active_strategies(scheme, *kinds))
-    names = {axis.name for axis, _ in taken}
-    zero = list(iter_active_strategies(scheme, parallelism.Zero))
-    if any(axis.name in names for axis, _ in zero):
-        taken += [each for each in zero if each[0].name not in names]
-    terms = [f"`{term_name(strategy)} over {axis.name}`" for axis, strategy in taken]
-    for stages, _ in iter_active_strategies(scheme, parallelism.Pipeline):
-        for (axis, _), term in zip(taken[1:], terms[1:], strict=True):
-            yield report_stage_conflict(
-                stages,
-                ("parallelism", axis.name),
-                f"{term} beside {terms[0]}",
-                "XLA can shard the stages of your model over only one axis",
-                "one of them, and `zero` only over other axes",
-            )
 
 
 def _check_rules_match(scheme: Scheme, paths: Sequence[str]) -> Iterator[Finding]:

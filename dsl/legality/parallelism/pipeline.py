@@ -317,7 +317,7 @@ def check_ring_attention(scheme: Scheme) -> Iterator[Finding]:
             # waits for the devices of all stages.
             if sequence.method == "ring":
                 path = ("parallelism", sequence_axis.name)
-                yield report_stage_conflict(
+                yield _report_stage_conflict(
                     axis,
                     path,
                     "`sequence(method = ring)`",
@@ -340,14 +340,14 @@ def check_remat(scheme: Scheme) -> Iterator[Finding]:
             )
             schedule = ("parallelism", axis.name, "schedule")
             ways = fixes.write(path, "none"), fixes.write(schedule, Pipeline.schedule)
-            yield report_stage_conflict(axis, path, setting, reason, *ways)
+            yield _report_stage_conflict(axis, path, setting, reason, *ways)
         elif remat == "offload":
             reason = (
                 "a stage keeps its inputs in buffers on its device, and recomputes "
                 "blocks during the backward pass"
             )
             ways = fixes.write(path, "block"), fixes.write(path, "none")
-            yield report_stage_conflict(axis, path, setting, reason, *ways)
+            yield _report_stage_conflict(axis, path, setting, reason, *ways)
 
 
 def check_unused_codec_settings(scheme: Scheme) -> Iterator[Finding]:
@@ -371,7 +371,7 @@ def check_unused_codec_settings(scheme: Scheme) -> Iterator[Finding]:
             yield warn_no_effect(message, (*path, "feedback"), "no `feedback`")
 
 
-def report_stage_conflict(
+def _report_stage_conflict(
     axis: Axis, path: SchemePath, setting: str, reason: str, *ways: Fix | str
 ) -> Finding:
     """Returns the error about a setting that does not work inside the stages.

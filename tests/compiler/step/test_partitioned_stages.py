@@ -67,6 +67,17 @@ LAYOUTS = {
         "stage = 2; lane = 3",
         f"{STAGES}; sequence over lane; zero(stage = 3) over lane",
     ),
+    **{
+        f"stages, {name} and tensor": (
+            "stage = 2; lane = 2; chip = 2",
+            f"{STAGES}; {strategy} over lane; {TENSOR}",
+        )
+        for name, strategy in (("sequence",) * 2, ("experts", "expert(experts = 2)"))
+    },
+    "stages, and zero along and beside sequence": (
+        "stage = 2; host = 2; lane = 2",
+        f"{STAGES}; zero over host; zero over lane; sequence over lane",
+    ),
     "tensor": ("chip = 3", TENSOR),
     **{
         f"zero {n}": ("host = 3; chip = 2", f"zero(stage = {n}) over host; {TENSOR}")
@@ -262,12 +273,6 @@ def test_it_certifies_for_a_gpu_whose_stages_take_the_same_branches() -> None:
 @pytest.mark.parametrize(
     ("strategies", "code", "words"),
     [
-        (f"sequence over lane; {TENSOR}", "D105", "over only one axis"),
-        (
-            "zero over lane; zero over chip; sequence over chip",
-            "D105",
-            "`zero over lane` beside `sequence over chip`",
-        ),
         (
             f'zero over lane; {TENSOR}; shard "blocks/0/up/kernel" (_, mlp)',
             "D108",
@@ -275,7 +280,7 @@ def test_it_certifies_for_a_gpu_whose_stages_take_the_same_branches() -> None:
         ),
         (f'zero over lane; {TENSOR}; shard "blocks/up/*" (_, mlp)', "D107", "blocks/0"),
     ],
-    ids=["two axes", "zero over two axes", "one block", "no block"],
+    ids=["one block", "no block"],
 )
 def test_what_the_stages_cannot_take_is_refused(
     strategies: str, code: str, words: str

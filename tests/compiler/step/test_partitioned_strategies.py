@@ -126,6 +126,8 @@ def train(layout: str, loss=next_tokens, model=Mixture, **settings: Any):
         "copies+zero1+sequence",
         "zero3+tensor",
         "expert+sequence+tensor",
+        "copies+sequence+tensor",
+        "copies+expert+tensor",
     ],
 )
 def test_it_gives_the_result_of_one_device(layout: str) -> None:
