@@ -2,9 +2,6 @@
 
 import contextlib
 import dataclasses
-import errno
-import itertools
-import os
 import shutil
 from collections import OrderedDict
 
@@ -23,6 +20,7 @@ from diamond.runtime.core.checkpoints import (
 from diamond.runtime.core.training.saving.restore import Place, restore
 from diamond.runtime.core.training.saving.start import Start
 from diamond.runtime.failures import RunError, SetupError
+from tests.helpers.disk_errors import fail_a_listing
 
 BASE = np.random.default_rng(0).normal(size=(64, 256)).astype(np.float32)
 FROZEN = [TensorSpec("base", BASE.shape, "float32")]
@@ -172,16 +170,9 @@ def test_weights_that_are_deleted_during_a_run_are_written_again(store):
 def test_a_failed_listing_costs_no_frozen_weights(
     store, monkeypatch, num_good_listings
 ):
-    before, step, count = list_frozen(store), store.latest_step(), itertools.count()
-
-    def scandir(path, scandir=os.scandir):
-        is_own = str(path).rstrip("/") == str(store.directory)
-        if is_own and next(count) == num_good_listings:
-            raise OSError(errno.EIO, os.strerror(errno.EIO))
-        return scandir(path)
-
+    before, step = list_frozen(store), store.latest_step()
     with monkeypatch.context() as patch, contextlib.suppress(OSError, RunError):
-        patch.setattr(os, "scandir", scandir)
+        fail_a_listing(patch, store.directory, num_good_listings)
         store._rotate(step, None)
     assert before and list_frozen(store) == before
 

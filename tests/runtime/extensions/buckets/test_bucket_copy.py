@@ -1,8 +1,6 @@
 import contextlib
-import errno
 import importlib
 import json
-import os
 import queue
 import re
 import shutil
@@ -41,6 +39,7 @@ from tests.helpers.buckets import (
     wait_for_upload,
     wait_until_idle,
 )
+from tests.helpers.disk_errors import fail_a_listing
 
 
 def test_after_every_request_the_bucket_has_only_whole_checkpoints(memory):
@@ -120,12 +119,8 @@ def test_a_checkpoint_that_cannot_be_listed_is_not_taken_for_deleted(
     tmp_path, monkeypatch
 ):
     CheckpointStore(tmp_path / "checkpoints").save(1, {"x": 1}, {})
-
-    def scandir(path):
-        raise OSError(errno.EIO, os.strerror(errno.EIO))
-
     with monkeypatch.context() as patch, pytest.raises(OSError):
-        patch.setattr(os, "scandir", scandir)
+        fail_a_listing(patch, tmp_path / "checkpoints")
         publisher.list_checkpoints(tmp_path)
 
 

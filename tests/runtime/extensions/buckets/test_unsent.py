@@ -23,6 +23,7 @@ from tests.helpers.buckets import (
     training,
     wait_for_upload,
 )
+from tests.helpers.disk_errors import fail_a_listing
 
 HERE = files.make_writer_id().partition("-")[0]
 NO_PROCESS = 999_999_999
@@ -51,18 +52,6 @@ def kill_a_run(memory, unsent=(2, 3), host=HERE):
 def start_a_command():
     """Does what a new process does when it is given any bucket's URL."""
     bucket_copy.unsent.name_owner.__wrapped__(os.getpid())
-
-
-def fail_a_listing(patch, folder):
-    """Lets the disk fail the next time that `folder` is listed."""
-    errors = [OSError(errno.EIO, os.strerror(errno.EIO))]
-
-    def scandir(path, scandir=os.scandir):
-        if errors and str(path).rstrip("/") == str(folder):
-            raise errors.pop()
-        return scandir(path)
-
-    patch.setattr(os, "scandir", scandir)
 
 
 def list_manifests():
