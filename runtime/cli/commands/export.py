@@ -109,4 +109,5 @@ def export(
     if output_format == "json":
         print_json({"step": step, "file": str(to)})
     else:
-        click.echo(f"wrote the weights of step {step:,} to {to}")
+        what = "adapters" if adapter else "weights"
+        click.echo(f"wrote the {what} of step {step:,} to {to}")

@@ -42,7 +42,7 @@ def test_only_training_fetches_the_weights(hub, model, scheme_file):
     assert hub.downloads and not hub.list_weights()
     invoke("run chat.diamond")
     assert hub.list_weights() == ["0.safetensors", "1.safetensors"]
-    invoke("export runs/chat --adapter --to adapters")
+    assert "wrote the adapters" in invoke("export runs/chat --adapter --to adapters")
     config = json.loads(Path("adapters/adapter_config.json").read_text())
     assert config["base_model_name_or_path"] == "owner/model"
     assert config["revision"] == model.commit
