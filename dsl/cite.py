@@ -30,7 +30,7 @@ from diamond.dsl.vocabulary.consistency import (
     StaleSynchronous,
     Synchronous,
 )
-from diamond.dsl.vocabulary.plugins import get_setting
+from diamond.dsl.vocabulary.queries.stages import get_bottleneck
 from diamond.dsl.vocabulary.registry import FAMILIES
 from diamond.dsl.vocabulary.scheme import Replicas, Scheme
 from diamond.dsl.vocabulary.training import Call
@@ -93,7 +93,7 @@ def collect_citations(scheme: Scheme) -> dict[str, str]:
         keys += _cite_replicas(replicas, scheme.train.optimizer.name)
     for parallel in scheme.parallelism:
         keys += _cite_term(parallel.strategy, "strategy")
-    keys += _cite_term(get_setting(scheme.model, "boundary", None), "boundary")
+    keys += _cite_term(get_bottleneck(scheme), "boundary")
     if scheme.distill is not None:
         keys.append(DISTILLATION_PAPER)
     references = read_references()

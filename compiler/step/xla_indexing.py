@@ -8,7 +8,7 @@ to be sharded along only one kind of dim.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import jax
 from jax import lax
@@ -63,7 +63,9 @@ def _constrain_equation(equation: JaxprEqn) -> JaxprEqn:
         if not _is_at_risk(jax.sharding.get_abstract_mesh()):
             return equation
         [call] = jax.make_jaxpr(jax.jit(index))(*(x.aval for x in equation.invars)).eqns
-    return equation.replace(primitive=call.primitive, params=call.params)
+    return cast(
+        JaxprEqn, equation.replace(primitive=call.primitive, params=call.params)
+    )
 
 
 def _is_at_risk(mesh: jax.sharding.AbstractMesh) -> bool:

@@ -18,8 +18,8 @@ from diamond.dsl.vocabulary.external_models.imported import (
 )
 from diamond.dsl.vocabulary.models import Lora
 from diamond.dsl.vocabulary.parallelism import Ensemble, Features, Sequence, Tensor
-from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies, iter_strategies
+from diamond.dsl.vocabulary.queries.stages import get_bottleneck
 from diamond.dsl.vocabulary.scheme import Scheme
 
 _SNAPSHOT = re.compile(r"models--([\w.-]+?)--([\w.-]+)/snapshots/([0-9a-f]{40})")
@@ -111,7 +111,7 @@ def _check_lora(scheme: Scheme, lora: Lora) -> Iterator[Finding]:
     if len(set(lora.tokens)) < len(lora.tokens):
         message = "`tokens` of `lora` has a token twice"
         yield Finding("D153", message, (*place, "tokens"), help="list each once")
-    if lora.tokens and get_setting(scheme.model, "boundary", None):
+    if lora.tokens and get_bottleneck(scheme):
         yield Finding(
             "D153",
             "a `bottleneck` has further vectors for the `tokens` of `lora`",

@@ -64,10 +64,9 @@ from diamond.compiler.step.task import (
 )
 from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.legality.fixes import use_zero
-from diamond.dsl.vocabulary import Bottleneck, Scheme
-from diamond.dsl.vocabulary.plugins import get_setting
+from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
-from diamond.dsl.vocabulary.queries.stages import count_stage_blocks
+from diamond.dsl.vocabulary.queries.stages import count_stage_blocks, get_bottleneck
 
 Tree = Any
 _BOUNDARIES = "boundaries"
@@ -118,12 +117,6 @@ class StagePart(NamedTuple):
         flat = flatten_mapping(params, sep="/")
         own = {path: x for path, x in flat.items() if path in self.paths}
         return unflatten_mapping(own, sep="/")
-
-
-def get_bottleneck(scheme: Scheme) -> Bottleneck | None:
-    """Returns the narrow boundaries of a scheme's model, if it has any."""
-    bottleneck: Bottleneck | None = get_setting(scheme.model, "boundary", None)
-    return bottleneck
 
 
 class StageFunction:

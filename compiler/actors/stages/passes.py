@@ -31,7 +31,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import AbstractMesh, PartitionSpec
 
-from diamond.compiler.actors.stages.cut import StageFunction, StagePart, get_bottleneck
+from diamond.compiler.actors.stages.cut import StageFunction, StagePart
 from diamond.compiler.actors.stages.products import CutPasses
 from diamond.compiler.actors.stages.slices import SlicedFunction
 from diamond.compiler.parallelism.bottleneck import pad_channels
@@ -60,7 +60,11 @@ from diamond.compiler.step.state import add_dims, drop_dims
 from diamond.compiler.step.task import Batch, Params, Task, make_zeros, trace_init
 from diamond.dsl.vocabulary import NoCompression
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
-from diamond.dsl.vocabulary.queries.stages import has_token_bits, select_cut
+from diamond.dsl.vocabulary.queries.stages import (
+    get_bottleneck,
+    has_token_bits,
+    select_cut,
+)
 
 Tree = Any
 Message = list[Any]  # It is empty where a stage has no neighbor.

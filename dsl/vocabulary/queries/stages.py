@@ -6,10 +6,24 @@ from dataclasses import replace
 from typing import Any
 
 from diamond.dsl.vocabulary.compression import Rotated
-from diamond.dsl.vocabulary.models import Transformer
+from diamond.dsl.vocabulary.models import Bottleneck, Transformer
 from diamond.dsl.vocabulary.parallelism import Pipeline
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.scheme import Scheme
+
+
+def get_bottleneck(scheme: Scheme) -> Bottleneck | None:
+    """Returns the narrow boundaries of a scheme's model, if it has any.
+
+    Example:
+        A plugin's own parameter of that name may mean anything.
+
+        >>> from diamond.dsl.vocabulary.plugins import PluginModel, make_term
+        >>> waves = make_term(lambda boundary="periodic", *, rngs: 0, PluginModel)()
+        >>> print(get_bottleneck(Scheme("a", model=waves)))
+        None
+    """
+    return scheme.model.boundary if isinstance(scheme.model, Transformer) else None
 
 
 def count_stage_blocks(scheme: Scheme, num_blocks: int) -> tuple[int, ...]:
@@ -64,9 +78,8 @@ def count_chunk_blocks(scheme: Scheme, stage_blocks: Sequence[int]) -> tuple[int
 
 
 def _count_segment_blocks(scheme: Scheme) -> int:
-    model = scheme.model
-    boundary = model.boundary if isinstance(model, Transformer) else None
-    return boundary.every if boundary else 1
+    bottleneck = get_bottleneck(scheme)
+    return bottleneck.every if bottleneck else 1
 
 
 def _divide(num_blocks: int, num_parts: int, every: int) -> tuple[int, ...]:

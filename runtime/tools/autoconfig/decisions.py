@@ -20,8 +20,9 @@ from diamond.dsl.holes import REPLICAS, Hole, find_implied_holes
 from diamond.dsl.legality.training import get_batch_size
 from diamond.dsl.vocabulary import Axis, Clicks, Pipeline, Scheme, Transformer
 from diamond.dsl.vocabulary.external_models.imported import Imported
-from diamond.dsl.vocabulary.plugins import PluginModel, get_setting
+from diamond.dsl.vocabulary.plugins import PluginModel
 from diamond.dsl.vocabulary.queries.experts import find_own_experts
+from diamond.dsl.vocabulary.queries.stages import get_bottleneck
 from diamond.dsl.vocabulary.vary import Range
 from diamond.runtime.tools.autoconfig import pipelines
 from diamond.runtime.tools.autoconfig.priors import list_exchanges
@@ -191,7 +192,7 @@ def _guess_pipeline(
     most = _NETWORK_MICROBATCHES if crosses_hosts(axis) else _BUS_MICROBATCHES
     count = max((x for x in counts if x <= most * axis.size), default=1)
     is_thin = crosses_hosts(axis) and (axis.bandwidth or 0) < _THIN_BANDWIDTH
-    if not is_thin or get_setting(scheme.model, "boundary", None):
+    if not is_thin or get_bottleneck(scheme):
         return count, "none"
     leanest = pipelines.make_leanest(
         axis.size, is_tuning=pipelines.tunes_adapters(scheme)

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Cast, Int8, Pipeline, Rotated, Scheme
 from diamond.dsl.vocabulary.external_models.imported import get_folder
-from diamond.dsl.vocabulary.plugins import PluginCodec, get_setting
+from diamond.dsl.vocabulary.plugins import PluginCodec
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
-from diamond.dsl.vocabulary.queries.stages import select_cut
+from diamond.dsl.vocabulary.queries.stages import get_bottleneck, select_cut
 from diamond.runtime.tools.autoconfig.priors_table import LEAST_EXCESS
 
 # The values for `bits = auto` and for `compression = auto`, the most exact one first.
@@ -54,7 +54,7 @@ class StageBits(NamedTuple):
 def tunes_adapters(scheme: Scheme) -> bool:
     """Returns whether a run is like the trials of bits by token."""
     is_pretrained = scheme.train.pretrained or get_folder(scheme.model)
-    has_bottlenecks = get_setting(scheme.model, "boundary", None)
+    has_bottlenecks = get_bottleneck(scheme)
     return bool(is_pretrained and scheme.train.adapt and not has_bottlenecks)
 
 

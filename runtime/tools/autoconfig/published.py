@@ -25,8 +25,8 @@ from typing import NamedTuple
 
 from diamond.dsl import vocabulary as terms
 from diamond.dsl.vocabulary import Local, Nesterov, Replicas, Scheme, TileTopK
-from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
+from diamond.dsl.vocabulary.queries.stages import get_bottleneck
 from diamond.runtime.tools.autoconfig import priors
 from diamond.runtime.tools.autoconfig.priors import EXACT, Penalty
 from diamond.runtime.tools.autoconfig.priors_table import LEAST_EXCESS, MAX_RATIO
@@ -112,7 +112,7 @@ def scale_penalty(small: Penalty, scheme: Scheme, num_parameters: int) -> Penalt
             guess *= math.exp(PER_DOUBLED_PERIOD * doublings)
             what = "a period that adapts" if adapts else "such messages at this size"
             penalty = _add_unknown(penalty, f"for {what}", guess)
-    if get_setting(scheme.model, "boundary", None):
+    if get_bottleneck(scheme):
         # All candidates have the same bottleneck, so it plays no part in the ranking.
         return _add_unknown(penalty, "against the model without a bottleneck", 1.0)
     return penalty

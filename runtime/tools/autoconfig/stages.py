@@ -12,7 +12,7 @@ from typing import Any
 
 import jax
 
-from diamond.compiler.actors.stages.cut import StagePart, cut_model, get_bottleneck
+from diamond.compiler.actors.stages.cut import StagePart, cut_model
 from diamond.compiler.actors.stages.estimates import StageEstimate, StageEstimator
 from diamond.compiler.actors.stages.program import make_stage_scheme
 from diamond.compiler.cost.machine import Engine, Machine
@@ -27,6 +27,7 @@ from diamond.compiler.plan import Plan, TensorSpec, Work
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.dsl.vocabulary import NoCompression, Rotated, Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
+from diamond.dsl.vocabulary.queries.stages import get_bottleneck
 from diamond.runtime.assembly.estimates.engines import (
     find_runnable_stages,
     has_stage_hosts,

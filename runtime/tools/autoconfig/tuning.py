@@ -9,13 +9,13 @@ import math
 from collections.abc import Iterator
 
 from diamond.compiler.actors.stages.balance import balance_blocks
-from diamond.compiler.actors.stages.cut import get_bottleneck
 from diamond.compiler.actors.stages.timing import estimate_pipeline_time
 from diamond.compiler.cost.machine import crosses_hosts
 from diamond.compiler.cost.memory import count_peak_bytes
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.dsl.vocabulary import Pipeline
 from diamond.dsl.vocabulary.queries import site_hardware as sites
+from diamond.dsl.vocabulary.queries.stages import get_bottleneck
 from diamond.runtime.tools.autoconfig import pipelines
 from diamond.runtime.tools.autoconfig.candidates import Candidate, Pricer
 from diamond.runtime.tools.autoconfig.cut_bits import list_fitted_codecs

@@ -45,6 +45,10 @@ def pairing(model, batch):
     return outputs.mean(), {"spread": outputs.reshape(-1, 2).sum(0).std()}
 
 
+def skipping(model, batch, ignore: int = 0):
+    return model(batch["x"])[ignore:].mean()
+
+
 def counting(shrinks: bool = False):
     def make_batch(step):
         return {"x": np.ones((8 - 2 * step * shrinks, 1), np.uint8)}
@@ -54,7 +58,7 @@ def counting(shrinks: bool = False):
 
 def load(data, train, model="line { }"):
     diamond.model(line), diamond.data(counting)
-    for loss in (wrapping, spreading, pairing):
+    for loss in (wrapping, spreading, pairing, skipping):
         diamond.loss(loss)
     return load_text(f"""
         model {model}
@@ -154,6 +158,14 @@ def test_held_out_examples_that_the_loss_cannot_take_are_refused(start):
     start(arrays(), "loss = pairing")
     with pytest.raises(InvalidSchemeError, match="fails on the last 3 held-out"):
         start(arrays("odd"), "loss = pairing")
+
+
+@pytest.mark.parametrize("start", [on_mesh], indirect=True)
+def test_a_plugins_own_ignore_is_not_taken_for_a_target(start, tmp_path):
+    x = np.ones((20, 1), np.float32)
+    for site in range(2):
+        np.savez(tmp_path / f"{site}zeros.npz", x=x, y=0 * x)
+    assert "target" not in start(arrays("zeros"), "loss = skipping")
 
 
 def test_a_site_holds_the_plan_against_its_total_before_it_sends(tmp_path):
