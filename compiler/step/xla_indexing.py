@@ -80,15 +80,23 @@ def _is_at_risk(mesh: jax.sharding.AbstractMesh) -> bool:
 def _choose_sharded_dims(equation: JaxprEqn) -> _Dims:
     """Returns the dims of one kind that may stay sharded, so that little is copied."""
     numbers = equation.params["dimension_numbers"]
-    window_dims, _, indexed_dims, operand_batch_dims, indices_batch_dims = numbers
+    window_dims, collapsed_dims, indexed_dims, batch_dims, indices_batch_dims = numbers
     arrays: list[Any] = [x.aval for x in (*equation.invars, *equation.outvars)]
     operand, indices, slices = arrays[:3]
     # These correspond to the dims of the indices, whose last one holds the coordinates.
     positions = [dim for dim in range(slices.ndim) if dim not in window_dims]
-    if operand_batch_dims:  # Each example indexes its own part, as a label its logits.
+    if batch_dims:  # Each example indexes its own part, as a label its logits.
         slice_dims = [positions[dim] for dim in indices_batch_dims]
-        return _Dims(operand_batch_dims, indices_batch_dims, slice_dims)
-    if operand.size > slices.size:  # A large table stays where it is.
+        return _Dims(batch_dims, indices_batch_dims, slice_dims)
+    kept_dims = [dim for dim in range(operand.ndim) if dim not in collapsed_dims]
+    whole_dims = {
+        dim: window_dim
+        for dim, window_dim in zip(kept_dims, window_dims, strict=True)
+        if dim not in indexed_dims and operand.shape[dim] == slices.shape[window_dim]
+    }
+    if 0 in whole_dims:  # All examples take the same positions, as in a permutation.
+        return _Dims(operand=whole_dims.keys(), slices=whole_dims.values())
+    if operand.size > slices.size:  # The rows of a large table stay where they are.
         return _Dims(operand=indexed_dims)
     return _Dims(indices=range(indices.ndim - 1), slices=positions)
 

@@ -47,8 +47,9 @@ def rewrite_equations(
     """Returns a jaxpr with `rewrite` applied to each equation, also of sub-jaxprs."""
 
     def visit(value: Any) -> Any:
-        if type(value) is tuple:  # It may hold the branches of a `cond`.
-            return tuple(map(visit, value))
+        if isinstance(value, tuple) and any(isinstance(x, core.Jaxpr) for x in value):
+            # A `cond` has its branches in a tuple, and a linear solver in a named one.
+            return getattr(value, "_make", tuple)(map(visit, value))
         if not isinstance(value, core.Jaxpr):
             return value
         equations = [

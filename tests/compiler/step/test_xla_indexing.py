@@ -32,12 +32,25 @@ def pick_tokens(x, positions):
     return x[jnp.arange(EXAMPLES)[:, None], positions]
 
 
+def solve_with_a_lookup(table, tokens):
+    def multiply(x):
+        return 2 * x + jax.linear_transpose(lambda y: y[tokens], x)(x[tokens])[0]
+
+    return jax.scipy.sparse.linalg.cg(multiply, table, maxiter=4)[0]
+
+
+def shuffle_tokens(x, order):
+    return x[:, order.ravel()[:TOKENS]]
+
+
 # Each has an operand's shape and shards, and the length of the dim that it indexes.
 CASES = {
     "a small table": (look_up, (4, WIDTH), ("chip",), 4),
     "a large table": (look_up, (64, WIDTH), ("chip", "lane"), 64),
     "a loop": (look_up_in_a_loop, (4, WIDTH), ("chip",), 4),
     "labels": (pick_labels, (EXAMPLES, TOKENS, 10), ("lane", None, "chip"), 10),
+    "a solver": (solve_with_a_lookup, (4, WIDTH), ("chip",), 4),
+    "a shuffle": (shuffle_tokens, (EXAMPLES, TOKENS, 10), ("lane", None, "chip"), 6),
     "tokens": (pick_tokens, (EXAMPLES, 10, WIDTH), (None, "chip"), 10),
 }
 
@@ -75,12 +88,18 @@ def test_the_gradient_is_that_of_one_device(case):
     np.testing.assert_allclose(sharded(*arguments), alone(*arguments), atol=1e-5)
 
 
-def test_no_device_holds_all_rows_of_a_large_table():
-    sharded, _, arguments = build("a large table")
+@pytest.mark.parametrize(
+    ("case", "shard", "whole"),
+    [
+        ("a large table", "f32[32,8]", "f32[64,"),
+        ("a shuffle", "f32[2,6,5]", "f32[4,6,"),
+    ],
+)
+def test_no_device_gathers_what_can_stay_sharded(case, shard, whole):
+    sharded, _, arguments = build(case)
     program = sharded.lower(*arguments).compile().as_text()
-    results = [line for line in program.splitlines() if " all-gather(" in line]
-    assert "f32[32,8]" in program
-    assert not any("f32[64," in line for line in results)
+    gathers = [line for line in program.splitlines() if " all-gather(" in line]
+    assert shard in program and not any(whole in line for line in gathers)
 
 
 @pytest.mark.parametrize("shape", [(1, 2, 2), (2, 1, 2)])
