@@ -26,7 +26,7 @@ from diamond.runtime.federation.state.record import Record
 
 # The settings with these words in their names decide what an evaluation measures. Those
 # of the replicas also decide when one is due, and whether the sites then agree.
-_MEASURING_FIELDS = "data", "train.loss", "replicas over"
+_MEASURING_FIELDS = "data", "train.loss", "train.average", "replicas over"
 
 
 def find_first_save(given: Instruction, previous: Instruction) -> int | None:

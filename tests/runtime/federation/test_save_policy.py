@@ -103,6 +103,7 @@ def test_what_is_due(layout, step, given, saves, evaluates):
         (change(4, "train.optimizer"), 4, RESTORES, True),
         (change(8, "train.optimizer"), 4, RESTORES, False),
         (change(4, "train.loss"), 4, RESTORES, False),
+        (change(4, "train.average"), 4, RESTORES, False),
         (change(4, "data contents"), 4, RESTORES, False),
         (change(4, "replicas over site: centralization"), 4, RESTORES, False),
     ],
