@@ -206,15 +206,7 @@ def find_partition(axes: Sequence[MeshAxis], task: Task) -> XlaPartition | None:
             "for this is not built yet: remove its `compression`"
         )
     others = [a for a in axes if not a.holds_replicas and a not in causes]
-    # Beside the replicas' manual axis, a second automatic axis would make each device
-    # gather the logits of the whole vocabulary, as `xla_indexing.py` explains.
-    would_gather_logits = (
-        any(axis.holds_replicas for axis in axes)
-        and any(isinstance(axis.strategy, vocabulary.Tensor) for axis in causes)
-        and "vocab" in jax.tree.leaves(task.dims)
-    )
-    takes_zero = all(axis.zero for axis in others) and not would_gather_logits
     # All axes of ZeRO cut the same dim, so they are all automatic if one of them is.
-    if takes_zero or any(axis.zero for axis in causes):
+    if all(axis.zero for axis in others) or any(axis.zero for axis in causes):
         causes = [*(axis for axis in others if axis.zero), *causes]
     return XlaPartition(tuple(causes), tuple(a for a in others if a not in causes))

@@ -1,5 +1,7 @@
 """Gathers and scatters that two automatic axes shard, beside a manual one."""
 
+import functools
+
 import jax
 import jax.numpy as jnp
 import numpy as np
@@ -55,6 +57,19 @@ CASES = {
 }
 
 
+def map_over_sites(function, shape, in_specs, out_specs):
+    """Makes `site` a manual axis, and leaves `lane` and `chip` to XLA."""
+    devices = np.reshape(jax.devices()[: np.prod(shape)], shape)
+    return jax.shard_map(
+        function,
+        mesh=Mesh(devices, ("site", "lane", "chip")),
+        in_specs=in_specs,
+        out_specs=out_specs,
+        axis_names={"site"},
+        check_vma=False,
+    )
+
+
 def build(case, shape=(2, 2, 2)):
     """Returns the gradient over replicas, that of one device, and their arguments."""
     index, operand_shape, shards, length = CASES[case]
@@ -69,15 +84,8 @@ def build(case, shape=(2, 2, 2)):
         result = gradient(operand, indices)
         return with_sharding_constraint(result, PartitionSpec(*shards))[None]
 
-    devices = np.reshape(jax.devices()[: np.prod(shape)], shape)
-    mapped = jax.shard_map(
-        replica,
-        mesh=Mesh(devices, ("site", "lane", "chip")),
-        in_specs=(PartitionSpec(), PartitionSpec("site")),
-        out_specs=PartitionSpec("site"),
-        axis_names={"site"},
-        check_vma=False,
-    )
+    by_site = PartitionSpec("site")
+    mapped = map_over_sites(replica, shape, (PartitionSpec(), by_site), by_site)
     alone = jax.jit(jax.vmap(gradient, (None, 0)))
     return jax.jit(constrain_indexing(mapped)), alone, (operand, indices)
 
@@ -93,6 +101,7 @@ def test_the_gradient_is_that_of_one_device(case):
     [
         ("a large table", "f32[32,8]", "f32[64,"),
         ("a shuffle", "f32[2,6,5]", "f32[4,6,"),
+        ("labels", "f32[2,6,5]", ",6,10]"),
     ],
 )
 def test_no_device_gathers_what_can_stay_sharded(case, shard, whole):
@@ -102,10 +111,24 @@ def test_no_device_gathers_what_can_stay_sharded(case, shard, whole):
     assert shard in program and not any(whole in line for line in gathers)
 
 
+@pytest.mark.parametrize("mode", ["fill", "clip"])
+def test_labels_out_of_range_and_infinite_logits_are_as_on_one_device(mode):
+    def pick(logits, labels):
+        take = functools.partial(jnp.take_along_axis, axis=1, mode=mode)
+        picked, transpose = jax.vjp(lambda x: take(x, labels), logits)
+        return picked, *transpose(jnp.ones_like(picked))
+
+    logits = jnp.arange(12.0).reshape(4, 3).at[:, 1].set(-jnp.inf)
+    labels = jnp.array([[0], [-1], [3], [-100]])
+    mapped = map_over_sites(pick, (2, 2, 2), PartitionSpec(), PartitionSpec())
+    found = jax.jit(constrain_indexing(mapped))(logits, labels)
+    jax.tree.map(np.testing.assert_array_equal, found, pick(logits, labels))
+
+
 @pytest.mark.parametrize("shape", [(1, 2, 2), (2, 1, 2)])
 def test_nothing_is_constrained_where_an_axis_has_one_device(shape):
     def is_constrained(shape):
-        sharded, _, arguments = build("labels", shape)
+        sharded, _, arguments = build("tokens", shape)
         return "UNCONSTRAINED" in str(sharded.trace(*arguments).jaxpr)
 
     assert is_constrained((2, 2, 2)) and not is_constrained(shape)
