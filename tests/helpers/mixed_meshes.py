@@ -72,7 +72,11 @@ def _draw_any(rng: random.Random, features: frozenset[str]) -> Scheme:
     scheme = _draw_one_device(rng, features)
     # A pair needs a second replica, while clients can take turns on one.
     num_sites = rng.choice((2, 3) if "pair" in features else (1, 2, 3))
-    axes = [("site", num_sites, ()), *_draw_shards(rng, features)]
+    # Adapters this small are replicated instead of padded, and a codec that would
+    # compress nothing is refused.
+    has_shards = not (scheme.train.adapt and "padding" in features)
+    coded = Zero(2, Int8(block=8)) if has_shards else Zero(2)
+    axes = [("site", num_sites, ()), *_draw_shards(rng, features, coded)]
     scheme = replace(
         scheme,
         mesh=tuple(Axis(name, size) for name, size, _ in axes),
@@ -108,9 +112,11 @@ def _draw_one_device(rng: random.Random, features: frozenset[str]) -> Scheme:
     """)[0]
 
 
-def _draw_shards(rng: random.Random, features: frozenset[str]) -> list[tuple]:
+def _draw_shards(
+    rng: random.Random, features: frozenset[str], coded: Zero
+) -> list[tuple]:
     """Draws the axes inside a replica, each with its size and its strategies."""
-    zero = rng.choice((Zero(1), Zero(2), Zero(3), Zero(3), Zero(2, Int8(block=8))))
+    zero = rng.choice((Zero(1), Zero(2), Zero(3), Zero(3), coded))
     # Neither 3 nor 5 divides the model's width.
     size = rng.choice((3, 3, 5)) if "padding" in features else 2
     axes: list[tuple] = []
