@@ -85,6 +85,7 @@ def _has_one_index_per_row(equation: JaxprEqn) -> bool:
     return (
         equation.primitive in (lax.gather_p, lax.scatter_add_p)
         and jnp.issubdtype(operand.dtype, jnp.floating)
+        and operand.dtype.itemsize > 1  # Some narrower formats have no zero.
         and all(list(dims) == sorted(dims) for dims in (batch_dims, indices_batch_dims))
         and 0 < num_rows == indices.size == slices.size
         and operand.size == num_rows * operand.shape[indexed_dims[0]]
@@ -98,17 +99,19 @@ def _index_by_mask(
     _, _, [dim], _, _ = equation.params["dimension_numbers"]
     mode, modes = equation.params["mode"], lax.GatherScatterMode
     by_row = (*operand.shape[:dim], 1, *operand.shape[dim + 1 :])
-    given = indices.astype(int).reshape(by_row)
-    clipped = jnp.clip(given, 0, operand.shape[dim] - 1)
-    positions = lax.broadcasted_iota(given.dtype, operand.shape, dim)
+    given = indices.reshape(by_row)
+    last = min(operand.shape[dim] - 1, jnp.iinfo(given.dtype).max)
+    clipped = jnp.clip(given, 0, last)
+    is_hit = lax.broadcasted_iota(int, operand.shape, dim) == clipped.astype(int)
     if updates:
-        is_hit = positions == (clipped if mode == modes.CLIP else given)
+        is_hit &= (given == clipped) | (mode == modes.CLIP)
         return jnp.where(is_hit, operand + updates[0].reshape(by_row), operand)
-    picked = jnp.where(positions == clipped, operand, 0).sum(dim, keepdims=True)
+    picked = jnp.where(is_hit, operand, 0).sum(dim, keepdims=True)
     if mode == modes.FILL_OR_DROP:
-        picked = jnp.where(given == clipped, picked, equation.params["fill_value"])
+        fill_value = jnp.asarray(equation.params["fill_value"], operand.dtype)
+        picked = jnp.where(given == clipped, picked, fill_value)
     _, _, slices = _list_shapes(equation)
-    return picked.astype(operand.dtype).reshape(slices.shape)
+    return picked.reshape(slices.shape)
 
 
 def _index_by_kind(

@@ -111,15 +111,17 @@ def test_no_device_gathers_what_can_stay_sharded(case, shard, whole):
     assert shard in program and not any(whole in line for line in gathers)
 
 
-@pytest.mark.parametrize("mode", ["fill", "clip"])
-def test_labels_out_of_range_and_infinite_logits_are_as_on_one_device(mode):
+@pytest.mark.parametrize(
+    ("mode", "dtype"), [("fill", "int32"), ("clip", "int32"), ("clip", "uint32")]
+)
+def test_labels_out_of_range_and_infinite_logits_are_as_on_one_device(mode, dtype):
     def pick(logits, labels):
         take = functools.partial(jnp.take_along_axis, axis=1, mode=mode)
         picked, transpose = jax.vjp(lambda x: take(x, labels), logits)
         return picked, *transpose(jnp.ones_like(picked))
 
     logits = jnp.arange(12.0).reshape(4, 3).at[:, 1].set(-jnp.inf)
-    labels = jnp.array([[0], [-1], [3], [-100]])
+    labels = jnp.array([[0], [-1], [3], [-100]]).astype(dtype)
     mapped = map_over_sites(pick, (2, 2, 2), PartitionSpec(), PartitionSpec())
     found = jax.jit(constrain_indexing(mapped))(logits, labels)
     jax.tree.map(np.testing.assert_array_equal, found, pick(logits, labels))
