@@ -84,6 +84,7 @@ class XlaPartition(NamedTuple):
             return body_in_mesh
         specs = keep_axes(in_specs, manual), keep_axes(out_specs, manual)
         mapped = shard_map(constrained_body, mesh, folding, *specs, manual)
+        # One automatic axis needs no constraints, which saves a second trace.
         return constrain_indexing(mapped) if len(automatic) > 1 else mapped
 
     def take_over(self, model: ShardedModel, is_manual: bool = False) -> ShardedModel:

@@ -33,6 +33,7 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
 from diamond.dsl.vocabulary.queries.experts import find_experts
 from diamond.dsl.vocabulary.queries.groups import find_group
+from diamond.dsl.vocabulary.queries.stages import get_bottleneck
 from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.base.storage.run_layout import has_table
 from diamond.runtime.base.system.extras import format_extra_command
@@ -165,7 +166,7 @@ def export_weights(
         raise SetupError(f"{to} cannot be written: {format_reason(error)}") from error
     if is_file and to.suffix != SUFFIX and not is_gguf:
         raise SetupError(f"{to} is neither a {SUFFIX} file nor a directory")
-    if not is_file and isinstance(scheme.model, Transformer) and scheme.model.boundary:
+    if not is_file and get_bottleneck(scheme):
         raise InvalidSchemeError(
             f"a Hugging Face directory cannot express the `bottleneck` of "
             f"`{scheme.name}`: write a {SUFFIX} file, which `pretrained` reads"

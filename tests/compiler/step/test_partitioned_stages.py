@@ -67,13 +67,14 @@ LAYOUTS = {
         "stage = 2; lane = 3",
         f"{STAGES}; sequence over lane; zero(stage = 3) over lane",
     ),
-    **{
-        f"stages, {name} and tensor": (
-            "stage = 2; lane = 2; chip = 2",
-            f"{STAGES}; {strategy} over lane; {TENSOR}",
-        )
-        for name, strategy in (("sequence",) * 2, ("experts", "expert(experts = 2)"))
-    },
+    "stages, sequence and tensor": (
+        "stage = 2; lane = 2; chip = 2",
+        f"{STAGES}; sequence over lane; {TENSOR}",
+    ),
+    "stages, experts and tensor": (
+        "stage = 2; lane = 2; chip = 2",
+        f"{STAGES}; expert(experts = 2) over lane; {TENSOR}",
+    ),
     "stages, and zero along and beside sequence": (
         "stage = 2; host = 2; lane = 2",
         f"{STAGES}; zero over host; zero over lane; sequence over lane",
