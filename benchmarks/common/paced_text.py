@@ -10,7 +10,7 @@ import numpy as np
 
 import diamond
 from diamond.runtime.core.data.corpus.default_text import read_standard_library
-from diamond.runtime.devices import LOCAL_DEVICES_ENV
+from diamond.runtime.gpus import LOCAL_DEVICES_ENV
 
 CONTEXT = 16
 

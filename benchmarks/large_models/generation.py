@@ -37,8 +37,8 @@ from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.base import targets
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.data.options import ReadOptions
-from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.federation.generation.stages import open_stage_decoder
+from diamond.runtime.gpus import count_usable_bytes
 from diamond.runtime.inference.decoders import CHUNK_TOKENS
 
 DEVICE = "rtx4090"

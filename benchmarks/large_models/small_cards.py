@@ -41,7 +41,7 @@ from diamond.runtime.assembly.estimates.step import find_held_out
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base import targets
 from diamond.runtime.core.data.options import ReadOptions
-from diamond.runtime.devices import count_usable_bytes
+from diamond.runtime.gpus import count_usable_bytes
 from diamond.runtime.tools.autoconfig.pipelines import format_codec, make_leanest
 
 SIZES = "num_hidden_layers", "hidden_size", "intermediate_size", "num_attention_heads"

@@ -35,7 +35,7 @@ from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.base.targets import describe_devices
 from diamond.runtime.core.data.options import ReadOptions
-from diamond.runtime.devices import count_usable_bytes
+from diamond.runtime.gpus import count_usable_bytes
 
 RESULTS = Path(__file__).with_suffix(".json")
 CARDS = {12: "rtx4070", 16: "rtx4080", 24: "rtx4090"}  # The keys are their GB.

@@ -53,8 +53,9 @@ from diamond.runtime.core.training.controller import RunController
 from diamond.runtime.core.training.profiler import Profiler
 from diamond.runtime.core.training.schedule import make_schedule
 from diamond.runtime.core.training.session import Session
-from diamond.runtime.devices import claim_gpu_memory, limit_kept_memory, prepare_devices
+from diamond.runtime.devices import limit_kept_memory, prepare_devices
 from diamond.runtime.failures import explain_out_of_memory, wrap_value_errors
+from diamond.runtime.gpus import claim_gpu_memory
 
 
 def open_job(

@@ -29,12 +29,6 @@ from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.hardware import Device, find_accelerator
 from diamond.runtime.base.system.extras import format_extra_command
-from diamond.runtime.devices import (
-    GPU_SHARE_ENV,
-    JAX_GPU_SHARE,
-    count_usable_bytes,
-    read_gpu_share,
-)
 from diamond.runtime.failures import (
     OUT_OF_MEMORY_ADVICE,
     SetupError,
@@ -42,6 +36,12 @@ from diamond.runtime.failures import (
     format_reason,
     is_out_of_memory,
     wrap_value_errors,
+)
+from diamond.runtime.gpus import (
+    GPU_SHARE_ENV,
+    JAX_GPU_SHARE,
+    count_usable_bytes,
+    read_gpu_share,
 )
 
 GPUS_PER_HOST = 8

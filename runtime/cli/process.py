@@ -24,8 +24,9 @@ from diamond.runtime.cli.gc_freeze import freeze_imports
 from diamond.runtime.cli.guard import exit_with_failure, report_reason
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS
 from diamond.runtime.cli.output import print_note
-from diamond.runtime.devices import choose_heap, claim_gpu_memory
+from diamond.runtime.devices import choose_heap
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
+from diamond.runtime.gpus import claim_gpu_memory
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from diamond.runtime.actors.transports.interface import Inbox, ListenerTransport
 from diamond.runtime.actors.transports.peer_routes import PEERS_ENV
 from diamond.runtime.base.supervisor.blame import describe_exit
 from diamond.runtime.base.supervisor.workers import kill_process, start_process
-from diamond.runtime.devices import assign_devices
+from diamond.runtime.gpus import assign_devices
 
 # Environment variables that pass a member its socket descriptor and heartbeat timeout.
 SOCKET_ENV = "DIAMOND_COORDINATOR_SOCKET"

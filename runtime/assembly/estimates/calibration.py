@@ -24,7 +24,7 @@ from diamond.runtime.assembly.estimates.own_step import find_own_step
 from diamond.runtime.assembly.estimates.probes import measure_machine
 from diamond.runtime.base.storage import files
 from diamond.runtime.core.data.dataset import LogFn, no_log
-from diamond.runtime.devices import count_usable_bytes
+from diamond.runtime.gpus import count_usable_bytes
 
 # Raise this when the probes or the formulas change the meaning of a speed.
 _VERSION = 2

@@ -27,7 +27,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.system.memory import find_host_memory
-from diamond.runtime.devices import JAX_GPU_SHARE, read_gpu_share
+from diamond.runtime.gpus import JAX_GPU_SHARE, read_gpu_share
 
 # Runs a program once, and returns when its results are there.
 Probe = Callable[[], Any]

@@ -39,8 +39,8 @@ from diamond.runtime.assembly.estimates.whole_run import DataSizes, measure_data
 from diamond.runtime.assembly.session import open_joined_session
 from diamond.runtime.base import targets
 from diamond.runtime.core.data.explain import count_epochs, describe_data
-from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.failures import describe_savings, wrap_value_errors
+from diamond.runtime.gpus import count_usable_bytes
 
 DIRECT_ROUTES = "with direct routes, as under `launch` or `join --listen`"
 

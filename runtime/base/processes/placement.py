@@ -13,12 +13,8 @@ import jax.numpy as jnp
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.runtime.base.processes.peers import Peers
-from diamond.runtime.devices import (
-    check_tpus_unshared,
-    count_local_gpus,
-    find_visible_gpus,
-    restrict_gpus,
-)
+from diamond.runtime.devices import check_tpus_unshared
+from diamond.runtime.gpus import count_local_gpus, find_visible_gpus, restrict_gpus
 
 
 def share_gpus(peers: Peers, num_local: int | None) -> None:

@@ -31,13 +31,14 @@ from diamond.runtime.base.supervisor.hosts import (
 from diamond.runtime.base.supervisor.watch import WorkerMonitor
 from diamond.runtime.base.supervisor.workers import Worker, kill_process
 from diamond.runtime.base.system.stop_signals import record_stop_signals
-from diamond.runtime.devices import assign_devices, check_tpus_unshared
+from diamond.runtime.devices import check_tpus_unshared
 from diamond.runtime.failures import (
     ChildExitError,
     RunError,
     RunInterruptedError,
     SetupError,
 )
+from diamond.runtime.gpus import assign_devices
 
 MAX_BACKOFF_SECONDS = 60.0
 

@@ -24,8 +24,8 @@ from diamond.runtime.cli.plugin import plugins
 from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.cli.project import find_scheme
 from diamond.runtime.cli.scheme import load_scheme
-from diamond.runtime.devices import claim_gpu_memory, count_local_gpus
 from diamond.runtime.failures import RunError, SetupError
+from diamond.runtime.gpus import claim_gpu_memory, count_local_gpus
 
 
 @click.command(

@@ -40,8 +40,9 @@ from diamond.runtime.cli.scheme import (
 )
 from diamond.runtime.cli.site_data import site_data
 from diamond.runtime.cli.upload_limit import upload_limit
-from diamond.runtime.devices import choose_heap, claim_gpu_memory
+from diamond.runtime.devices import choose_heap
 from diamond.runtime.failures import SetupError
+from diamond.runtime.gpus import claim_gpu_memory
 
 MAX_MAIL_BYTES = 2**20
 # The audit log records in these words how a consent was given.

@@ -26,8 +26,8 @@ from diamond.runtime.cli.process import ProcessOptions, process_options
 from diamond.runtime.cli.result import print_result
 from diamond.runtime.cli.scheme import key_by_ledger, load_policy, load_scheme
 from diamond.runtime.cli.site_data import site_data
-from diamond.runtime.devices import claim_gpu_memory
 from diamond.runtime.failures import SetupError
+from diamond.runtime.gpus import claim_gpu_memory
 
 
 class _EngineChoice(click.Choice):  # type: ignore[type-arg]  # Generic since click 8.2.

@@ -28,8 +28,8 @@ from diamond.runtime.cli.fine_tuning.site_machines import (
     order_machines,
 )
 from diamond.runtime.core.data.dataset import no_log
-from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.gpus import count_usable_bytes
 from diamond.runtime.tools.autoconfig import pipelines
 from diamond.runtime.tools.autoconfig.candidates import Candidate, Pricer, Rejection
 from diamond.runtime.tools.autoconfig.goals import Goal

@@ -51,11 +51,11 @@ from diamond.runtime.core.data.dataset import LogFn, no_log
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.tasks.lengths import convert_lengths
 from diamond.runtime.core.training.session import Session
-from diamond.runtime.devices import count_usable_bytes
 from diamond.runtime.extensions.external_models.pretrained.start import (
     warn_of_missing_weights,
 )
 from diamond.runtime.failures import InvalidSchemeError, wrap_value_errors
+from diamond.runtime.gpus import count_usable_bytes
 from diamond.runtime.tools.autoconfig import vetting
 from diamond.runtime.tools.autoconfig.decisions import Values
 from diamond.runtime.tools.autoconfig.priors import Penalty

@@ -36,7 +36,8 @@ from diamond.runtime.base.system.libraries import (
     LOCKED_VERSIONS,
     find_version,
 )
-from diamond.runtime.devices import GPU_SHARE_ENV, OLD_GPU_SHARE_ENV, keep_precision
+from diamond.runtime.devices import keep_precision
+from diamond.runtime.gpus import GPU_SHARE_ENV, OLD_GPU_SHARE_ENV
 from diamond.runtime.tools.doctor import eight_bits, hardware
 from diamond.runtime.tools.doctor.report import VERDICTS, Report, Result, redact
 from diamond.runtime.tools.doctor.training import CASES, QUICK_FLAG, check_training

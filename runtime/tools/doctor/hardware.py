@@ -22,7 +22,7 @@ from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import Transport, estimate_message_seconds
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_si
 from diamond.dsl.vocabulary.hardware import ACCELERATORS, MEASURED
-from diamond.runtime import devices
+from diamond.runtime import devices, gpus
 from diamond.runtime.assembly.estimates.probes import measure_accelerator
 from diamond.runtime.base.processes import Peers, placement
 from diamond.runtime.base.system.libraries import describe_cuda_conflict
@@ -72,7 +72,7 @@ def describe_devices(found: Sequence[jax.Device], peers: Peers) -> Result:
         name
         for name in ACCELERATORS
         if not describe_mismatch(name, found)
-        and memory > 0.9 * devices.count_usable_bytes(name)
+        and memory > 0.9 * gpus.count_usable_bytes(name)
     )
     detail = ", ".join(f"{count} x {kind}" for kind, count in kinds.items())
     detail += f" in {peers.num_processes} processes" * (peers.num_processes > 1)
@@ -114,7 +114,7 @@ def format_gpu(machine: Machine) -> str:
 
     Unlike `measured`, it means the same on every machine, and may stand in a list.
     """
-    gib = machine.memory / devices.read_gpu_share() / 2**30
+    gib = machine.memory / gpus.read_gpu_share() / 2**30
     tflops = machine.product_flops / PRODUCT_EFFICIENCY / 1e12
     bandwidth = machine.bandwidth / MEMORY_EFFICIENCY / 1e9
     return (

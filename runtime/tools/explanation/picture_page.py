@@ -13,7 +13,7 @@ from diamond.dsl.vocabulary.queries.site_hardware import (
     list_devices,
     list_stage_devices,
 )
-from diamond.runtime.devices import count_usable_bytes
+from diamond.runtime.gpus import count_usable_bytes
 from diamond.runtime.tools.explanation.explanation import Explanation
 from diamond.runtime.tools.reports.scheme import write_scheme_page
 

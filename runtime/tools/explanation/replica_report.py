@@ -21,7 +21,7 @@ from diamond.runtime.assembly.estimates.whole_run import measure_data
 from diamond.runtime.base import targets
 from diamond.runtime.core.data.explain import count_epochs
 from diamond.runtime.core.training.session import Session
-from diamond.runtime.devices import count_usable_bytes
+from diamond.runtime.gpus import count_usable_bytes
 from diamond.runtime.tools.explanation.json_report import (
     serialize_peaks,
     serialize_session,

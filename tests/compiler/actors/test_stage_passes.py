@@ -13,7 +13,7 @@ from diamond.compiler.program import consolidation
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly.session import open_joined_session
-from diamond.runtime.devices import count_usable_bytes
+from diamond.runtime.gpus import count_usable_bytes
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.stages import compile_stages, simulate, write_scheme
 

@@ -9,7 +9,7 @@ import pytest
 from diamond.runtime.actors.messages import RawMessage, receive_message
 from diamond.runtime.actors.transports import processes
 from diamond.runtime.actors.transports.processes import ProcessTransport, SocketLink
-from diamond.runtime.devices import LOCAL_DEVICES_ENV
+from diamond.runtime.gpus import LOCAL_DEVICES_ENV
 from tests.helpers.transports import ECHO, TIMEOUT, ask, start, wait_for_loss
 
 
