@@ -5,6 +5,7 @@
 #   make test-merge               all other tests but the slow ones; TESTS=... selects
 #   make test-sample              the slow ones that .ci/sample names
 #   make test-changed             slow tests of the last change, or of all SINCE=COMMIT
+#   make test-gpu                 kernels and drawn schemes on one NVIDIA GPU
 #   make sweep SEED=5000 COUNT=9  many seeds for each test of drawn cases
 #   make test-all                 all tests; in parts with SHARE=1/4, SHARE=2/4, ...
 #   make quick                    in 90 seconds, what is about the files you changed
@@ -42,7 +43,7 @@ PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 # Slow tests often wait for other processes or for a thin link, so they get one more worker.
 SLOW_PYTEST := $(BIN)/python -m pytest -n $$(($(WORKERS) + 1)) --dist worksteal -rfEs
 
-TESTING := quick test test-merge test-sample test-changed sweep test-all
+TESTING := quick test test-merge test-sample test-changed test-gpu sweep test-all
 .PHONY: $(TESTING) coverage durations sample
 .PHONY: demo environment extras compilers check docs bench frontier format clean
 
@@ -69,6 +70,14 @@ test-sample: extras
 test-changed: extras
 	$(WITH_EXTRAS) $(SLOW_PYTEST) --concerned $(NUM_CONCERNED) \
 	  $(if $(SINCE),--since $(SINCE))
+
+# The workers share the GPU, and XLA compiles as it does for users. Without a GPU, JAX
+# refuses to start. XLA's own cache is off, since it fails under several writers.
+test-gpu: $(VENV)/cuda
+	PYTHONPATH="$(CURDIR)/$<" JAX_PLATFORMS=cuda,cpu XLA_PYTHON_CLIENT_PREALLOCATE=false \
+	  XLA_FLAGS=--xla_force_host_platform_device_count=8 \
+	  JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES=none \
+	  $(BIN)/python -m pytest -n auto --maxprocesses 8 --dist worksteal tests/gpu
 
 sweep: $(STAMP)
 	$(PYTEST) -m "sweep or hypothesis" --seed $(SEED) $(if $(COUNT),--count $(COUNT)) $(TESTS)
@@ -112,9 +121,9 @@ $(VENV)/torch: .ci/torch.lock $(STAMP)
 	@mv $@.partial $@
 
 # These stay off that path too. Flax would import IPython in every process, only slow tests
-# need Ray, only `make test-all` needs timm and the libraries of loaders, and only
-# `make docs` needs the generator of the site.
-$(addprefix $(VENV)/,jupyter ray loaders timm docs): $(VENV)/%: .ci/%.lock $(STAMP)
+# need Ray, only `make test-all` needs timm and the libraries of loaders, only
+# `make docs` needs the generator of the site, and only `make test-gpu` needs CUDA.
+$(addprefix $(VENV)/,jupyter ray loaders timm docs cuda): $(VENV)/%: .ci/%.lock $(STAMP)
 	@echo "installing $< into $@"
 	@rm -rf $@ $@.partial
 	@$(INSTALL) --no-deps -r $< --target $@.partial

@@ -33,6 +33,7 @@ pytest_plugins = [
     "tests.helpers.shares",
     "tests.helpers.skips",
     "tests.helpers.sweeps",
+    "tests.helpers.tolerances",
 ]
 
 # Before anything imports jax.

@@ -23,6 +23,7 @@ EXPECTED = (
     "needs Jupyter",
     "needs XLA's compilers",
     # What a machine may lack.
+    "needs a GPU",
     "needs namespaces",
     "needs Open MPI",
     "needs SLURM",
