@@ -33,11 +33,11 @@ class Commands(contextlib.ExitStack):
         log: The file that has the output of all.
     """
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, log_name: str = "log") -> None:
         super().__init__()
         self._folder = folder
         self.jobs: list[subprocess.Popen[bytes]] = []
-        self.log = folder / "log"
+        self.log = folder / log_name
 
     def start(self, *words: str, host: network.Host | None = None) -> None:
         """Starts a command, by default outside any simulated host."""
@@ -61,6 +61,10 @@ class Commands(contextlib.ExitStack):
     def wait_for_note(self, note: str) -> None:
         """Returns once any command has printed a text."""
         self.wait_until(lambda: note in self.log.read_text())
+
+    def wait_for_all(self) -> None:
+        """Returns once all commands have succeeded, or exits with the log."""
+        self.wait_until(lambda: all(job.poll() == 0 for job in self.jobs))
 
     def wait_until(self, condition: Callable[[], bool]) -> float:
         """Returns the time at which a condition holds, or exits with the log."""

@@ -1,0 +1,1 @@
+"""Trains and times models of real sizes on one GPU."""
