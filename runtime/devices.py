@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from diamond.runtime.base.storage.program_cache import open_cache
 from diamond.runtime.failures import PeerLostError, SetupError
-from diamond.runtime.gpus import LOCAL_DEVICES_ENV, restrict_gpus
+from diamond.runtime.gpus import LOCAL_DEVICES_ENV, read_visible_gpus, restrict_gpus
 
 if TYPE_CHECKING:
     import jax
@@ -64,7 +64,8 @@ def expects_accelerator() -> bool:
         return False
     # The packages that support GPUs all install themselves into `jax_plugins`.
     has_plugin = importlib.util.find_spec("jax_plugins") is not None
-    return (has_plugin and processes.has_gpu()) or _will_use_tpus()
+    may_use_gpu = has_plugin and read_visible_gpus() != []
+    return (may_use_gpu and processes.has_gpu()) or _will_use_tpus()
 
 
 def set_precision(precision: str, platform: str | None = None) -> None:

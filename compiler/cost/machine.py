@@ -35,6 +35,8 @@ ENGINES = {
 BUS_BANDWIDTH = 100e9
 # The shares of a data sheet's peaks that are assumed. Neither has been measured.
 PRODUCT_EFFICIENCY, MEMORY_EFFICIENCY = 0.65, 0.8
+# Those that one large product and one large sum reach on an H200.
+BARE_PRODUCT_EFFICIENCY, BARE_MEMORY_EFFICIENCY = 0.8, 0.88
 # An accelerator is assumed to pass over the values ten times for `int8` with feedback.
 CODING_BYTES = 40
 # A TPU makes an exact fp32 product of six in bf16. That of fp64 is a guess.

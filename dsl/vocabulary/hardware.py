@@ -162,7 +162,11 @@ PEAK_TFLOPS = {
     "NVIDIA H100 80GB HBM3": ACCELERATORS["h100"].tflops,
     **{f"TPU {name}": ACCELERATORS[name].tflops for name in ("v5e", "v6e")},
     "NVIDIA H100 PCIe": (756, 378, 51, 51),
-    "NVIDIA H100 NVL": (835,),
+    "NVIDIA H[12]00 NVL": (835,),
+    r"(NVIDIA )?GH200( \d+GB?)?( HBM3e)?": ACCELERATORS["h100"].tflops,
+    "NVIDIA RTX A6000": (154.8, 77.4, 38.7),
+    "NVIDIA A10G": (70, 35, 35),
+    "Tesla T4": (8.1, 8.1, 8.1),  # Its tensor cores take neither bf16 nor tf32.
     "TPU v4": (275,),
     "TPU v5p?": (459,),
 }

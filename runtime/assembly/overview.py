@@ -3,7 +3,8 @@
     first: convnet, 35,914 parameters, 200 steps on 4 virtual CPU devices
       chip = 4  data parallel: all-reduce of gradients, every step
 
-They are followed by whatever the engine simulates or replaces.
+They are followed by whatever the engine simulates or replaces, and on a GPU by what
+bf16 would gain.
 """
 
 from collections.abc import Sequence
@@ -25,6 +26,7 @@ from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.members import count_member_devices
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.runtime import devices
+from diamond.runtime.assembly.estimates.precision_gain import describe_bf16_gain
 from diamond.runtime.core.training.options import count_mesh_devices
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.failures import InvalidSchemeError
@@ -45,6 +47,8 @@ def describe_run(session: Session, *, has_own_data: bool = False) -> list[str]:
             raise
         # The reference engine needs no plan, so it also trains what has none.
         return stand_ins
+    if session.engine == "mesh" and not session.regime.is_on_host:
+        stand_ins += describe_bf16_gain(session, jax.local_devices()[0])
     return _format_lines(session, _describe_devices(session), plan, stand_ins)
 
 

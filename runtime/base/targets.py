@@ -39,7 +39,6 @@ from diamond.runtime.failures import (
 )
 from diamond.runtime.gpus import (
     GPU_SHARE_ENV,
-    JAX_GPU_SHARE,
     count_usable_bytes,
     read_gpu_share,
 )
@@ -286,15 +285,9 @@ def describe_fit(
         smaller = OUT_OF_MEMORY_ADVICE if state_fits else "use a smaller model"
         lines += [f"  {savings}"] * bool(savings)
         lines.append(f"  {'or else ' * bool(savings)}{smaller}")
-    if device and device.platform == "gpu":
+    if device and device.platform == "gpu" and usable < num_bytes <= device.memory:
         share = read_gpu_share()
-        if usable < num_bytes <= device.memory:
-            lines.append(f"  a run takes {share:.0%} of the GPU: see {GPU_SHARE_ENV}")
-        elif read_gpu_share(JAX_GPU_SHARE) * device.memory < num_bytes <= usable:
-            lines.append(
-                f"  a Python script gets only {JAX_GPU_SHARE:.0%} of the GPU, unless "
-                f"you set {GPU_SHARE_ENV}={share}"
-            )
+        lines.append(f"  a run takes {share:.0%} of the GPU: see {GPU_SHARE_ENV}")
     return "\n".join(lines)
 
 

@@ -35,6 +35,7 @@ from diamond.runtime.cli.result import print_result
 from diamond.runtime.core.training.saving import fresh_start
 from diamond.runtime.devices import check_tpus_unshared
 from diamond.runtime.failures import SetupError
+from diamond.runtime.gpus import check_member_fits
 from diamond.runtime.tools.monitoring.tensorboard import tensorboard
 
 
@@ -122,8 +123,10 @@ def _make_transport(
         *(["--stage"] if hosted else []),
     ]
     if args.ray_address is None:
-        check_tpus_unshared(args.hosts.maximum + (args.num_spares or 0))
-        return ProcessTransport(arguments, num_devices, args.heartbeat_timeout)
+        count = args.hosts.maximum + (args.num_spares or 0)
+        check_tpus_unshared(count)
+        check_member_fits(num_devices)
+        return ProcessTransport(arguments, num_devices, args.heartbeat_timeout, count)
     if importlib.util.find_spec("ray") is None:
         raise SetupError(
             f"--ray needs Ray: install it with `{format_extra_command('ray')}`"

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.failures import ChildExitError, RunInterruptedError
+from diamond.runtime.gpus import PREALLOCATE_ENV
 
 # `join` finds the process id of its `serve` in this variable.
 PARENT_ENV = "DIAMOND_SERVE_PID"
@@ -60,7 +61,7 @@ class OwnSite:
         self._environment = {**os.environ, PARENT_ENV: str(os.getpid())}
         if not may_share_gpu:
             # From a loopback address, `join` would infer that it shares its GPU.
-            self._environment.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "true")
+            self._environment.setdefault(PREALLOCATE_ENV, "true")
         self._process: subprocess.Popen[str] | None = None
         self._is_ending = False
         self._failure: ChildExitError | None = None

@@ -217,7 +217,10 @@ def test_explain_needs_no_devices(call, scheme):
 
 
 def test_the_number_of_devices_is_held_against_the_mesh(call, scheme):
-    assert call("explain", scheme, "--devices", "4")[0] == 0
+    named = "--set", "hardware.device=h200"
+    code, out, _ = call("explain", scheme, "--devices", "4", *named)
+    assert code == 0
+    assert "(compiled for CPUs; for h200, use --certify alone)" in out
     code, _, err = call("explain", scheme, "--devices", "8")
     assert code == 2
     assert "the mesh (site = 2, host = 2) has 4 devices" in err

@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -12,6 +13,7 @@ from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.commands.launch import SCHEDULERS
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.failures import SetupError
+from tests.helpers.gpus import pretend_gpus
 from tests.helpers.launching import pretend_tpus
 
 TEXT = """\
@@ -151,6 +153,28 @@ def test_local_processes_are_refused_on_a_host_with_tpus(called, monkeypatch, en
     assert code == 2
     assert "2 processes cannot share this host's TPUs" in errors
     assert called("launch", "--hosts", "2", "--print", "slurm")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("engine", "mesh", "told"),
+    [
+        ("mesh", "site = 2; chip = 1", "2 processes of one mesh need 2 GPUs"),
+        ("actors", "site = 2; chip = 2", "each actor needs 2 GPUs"),
+    ],
+)
+def test_what_one_gpu_cannot_run_starts_no_process(
+    called, monkeypatch, engine, mesh, told
+):
+    Path("tiny.diamond").write_text(f"""
+        model mlp {{ width = 8 }}; data digits {{ batch = 8 }}; mesh {{ {mesh} }}
+        replicas over site {{ consistency = local(every = 2) }}
+        replicas over chip {{ }}
+    """)
+    pretend_gpus(monkeypatch, 1)
+    monkeypatch.setattr(subprocess, "Popen", None)
+    code, _, errors = called("launch", "--hosts", "2", "--engine", engine)
+    assert code == 2
+    assert told in errors
 
 
 @pytest.mark.parametrize(

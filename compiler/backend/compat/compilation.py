@@ -1,6 +1,7 @@
 """Compiles a traced step with the options of XLA that its devices need."""
 
 import ctypes
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -9,13 +10,14 @@ from typing import Any
 import jax
 from jax.sharding import AbstractMesh, Mesh
 
+from diamond.compiler.backend.compat.autotuning import reuse_autotuning
 from diamond.compiler.backend.compat.lowering import ReplaceCollective, lower_traced
 from diamond.compiler.backend.compat.meshes import is_on_cpus
 from diamond.compiler.backend.processor import is_tuned_for_avx512
 
 LATENCY_HIDING: dict[str, Any] = {"xla_gpu_enable_latency_hiding_scheduler": True}
-# XLA builds the kernels of fused attention with cuDNN, which only a real GPU has. With
-# this option it keeps their calls and builds nothing, so their workspace is left out.
+# XLA builds the kernels of fused attention with cuDNN, which a machine without a GPU
+# lacks. With this option it keeps their calls, but builds nothing and has no workspace.
 WITHOUT_CUDNN: dict[str, Any] = {"xla_gpu_experimental_disable_binary_libraries": True}
 # With these options, a CPU's code compiles several times faster, and runs slower.
 UNOPTIMIZED: dict[str, Any] = {"xla_backend_optimization_level": 0}
@@ -53,7 +55,7 @@ def get_compiler_options(
 
     For a GPU that is only described, they also depend on the `lowered` program.
     """
-    device = mesh.devices.flat[0] if isinstance(mesh, Mesh) else jax.devices()[0]
+    device = _find_device(mesh)
     if device.platform == "cpu":
         # In JAX 0.10.2 (not 0.12), the first pass removes the barriers around
         # rematerialized code. CSE then undoes the rematerialization, so gathered
@@ -73,13 +75,30 @@ def get_compiler_options(
         return {"xla_disable_hlo_passes": "all-reduce-reduce-scatter-reorder"}
     if device.platform != "gpu":
         return {}
-    # Start collectives early and await them late, which is not XLA's default.
-    if device.client.runtime_type != "compile_only_runtime":
-        return LATENCY_HIDING
+    # Start collectives early and await them late, which can cost memory. XLA does so by
+    # itself only from Hopper on, and only if it can estimate all of them.
+    options = _leave_to_user(LATENCY_HIDING)
+    if _is_real_gpu(device):
+        return options
     # Choosing kernels by their speed needs the device.
-    options = LATENCY_HIDING | {"xla_gpu_autotune_level": 0}
+    options |= {"xla_gpu_autotune_level": 0}
     has_fused_attention = lowered is not None and "__cudnn$fmha" in lowered.as_text()
     return options | WITHOUT_CUDNN if has_fused_attention else options
+
+
+def _find_device(mesh: Mesh | AbstractMesh | None) -> jax.Device:
+    return mesh.devices.flat[0] if isinstance(mesh, Mesh) else jax.devices()[0]
+
+
+def _is_real_gpu(device: jax.Device) -> bool:
+    is_gpu = device.platform == "gpu"
+    return bool(is_gpu and device.client.runtime_type != "compile_only_runtime")
+
+
+def _leave_to_user(options: dict[str, Any]) -> dict[str, Any]:
+    """Drops the options that `XLA_FLAGS` sets, since ours would override those."""
+    flags = os.environ.get("XLA_FLAGS", "")
+    return {name: x for name, x in options.items() if f"--{name}" not in flags}
 
 
 def compile_traced(
@@ -103,7 +122,9 @@ def compile_traced(
     # rounds differently, and our choices must not make the hosts' replicas differ.
     if has_all_replicas and is_on_cpus(mesh) and is_tuned_for_avx512():
         options = options | {"xla_cpu_prefer_vector_width": 512}
-    compiled = lowered.compile(compiler_options=options)
+    device = _find_device(mesh)
+    with reuse_autotuning(device if _is_real_gpu(device) else None) as kept:
+        compiled = lowered.compile(compiler_options=options | _leave_to_user(kept))
     is_large = sum(x.size for x in jax.tree.leaves(traced.in_avals)) > _LARGE_STATE
     # Return the compiler's scraps to the system: no large array fits between them.
     if is_large and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)):

@@ -2,7 +2,8 @@
 
 cuDNN takes documents as *segments*, each given by its offset in the batch and by its
 length. A call has a fixed number of slots for them, and that number must stay small:
-the backward pass takes a workspace of one row's queries in fp32 for every slot. A row
+the backward pass takes a workspace for every slot, as large as a whole row needs. XLA
+asks cuDNN to bound it, which cuDNN ignores on Ampere, Ada and the RTX 50 series. A row
 may nevertheless hold as many documents as tokens. So the program counts the segments of
 each batch, and calls the kernel as many times as it takes to cover them. Such a call is
 a *pass*, and it leaves the tokens of the other passes undefined.
@@ -62,16 +63,19 @@ def cudnn_attention(
     return jnp.where(is_alone[..., None, None], own_values, out)[:, :num_tokens]
 
 
-def count_slots(num_tokens: int, num_values: int) -> int:
+def count_slots(num_tokens: int, num_values: int, is_grouped: bool) -> int:
     """Returns a pass's slots per row, for queries with `num_values` in the batch.
 
     All rows share their slots. XLA takes a single slot per row for no packing at all.
 
     Example:
-        >>> count_slots(8192, 8192 * 4096), count_slots(1024, 32 * 1024 * 768)
-        (16, 4)
+        >>> count_slots(8192, 8192 * 4096, False), count_slots(8192, 8192 * 4096, True)
+        (16, 8)
     """
-    affordable = _MAX_WORKSPACE_BYTES // (4 * num_values)
+    # A slot has the queries' gradient in fp32. If heads share their keys, it also has
+    # the gradients of the keys and the values in bf16, for each head of the queries.
+    slot_bytes = (8 if is_grouped else 4) * num_values
+    affordable = _MAX_WORKSPACE_BYTES // slot_bytes
     return max(2, min(_MAX_SLOTS_PER_ROW, num_tokens // _TOKENS_PER_SLOT, affordable))
 
 
@@ -144,13 +148,13 @@ class _Pass(NamedTuple):
 
 def _run_packed(window: int | None, ids: jax.Array, *arrays: jax.Array) -> Arrays:
     """Like `_run_kernel`, with as many passes as the documents need."""
-    q = arrays[0]
+    q, k = arrays[:2]
     if q.size > MAX_PACKED_VALUES:
         raise ValueError(
             f"cuDNN cannot find documents among the {q.size:,} values of a device's "
             "queries: split the batch with `accumulate`"
         )
-    num_slots = len(q) * count_slots(q.shape[1], q.size)
+    num_slots = len(q) * count_slots(q.shape[1], q.size, is_grouped=k.size < q.size)
     numbers = _number_segments(ids)
     num_passes = numbers[-1] // num_slots + 1
 

@@ -13,8 +13,10 @@ Only the further tiles need copies of their kernels. Larger tiles save copies an
 padding, and B is the size at which both together cost the least. A CPU fetches a kernel
 once for several tiles, so it keeps an expert's tiles together, and makes them small.
 
-`jax.lax.ragged_dot` computes the same product, but on a GPU it compiles to a dense
-product of every row with every expert.
+`jax.lax.ragged_dot` computes the same product, and XLA hands it to cuDNN from version
+9.22 on. The kernels' gradient gets there only on Hopper and Blackwell's GPUs for data
+centers, with cuDNN 9.24 and CUDA 13.3. Anywhere else, it is a dense product of every
+row with every expert, which no GPU can hold for a real mixture. Tiles work everywhere.
 
 Reference: Gale, Narayanan, Young, Zaharia, "MegaBlocks: efficient sparse training with
 mixture-of-experts", arXiv 2211.15841, 2022.

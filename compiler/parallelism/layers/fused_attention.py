@@ -15,6 +15,7 @@ JAX reuses traces, so this module's functions may not run when a step is traced.
 choice therefore leaves a named scope in the trace, from which `list_choices` reads it.
 """
 
+import os
 import re
 import zlib
 from collections.abc import Iterator, Sequence
@@ -66,6 +67,10 @@ _AMPERE, _HOPPER = 8, 9
 # backward pass takes heads of up to 128, and packed rows only from cuDNN 9.18.1 on.
 _NARROW_CAPABILITIES = (_AMPERE, 12)
 _MIN_PACKING_CUDNN = 9_18_01
+# Either of these makes XLA ask cuDNN for a kernel whose sums have a fixed order.
+_DETERMINISM_FLAG = re.compile(
+    r"--xla_gpu_(exclude_non)?deterministic_ops(=true|=1)?(\s|$)", re.IGNORECASE
+)
 _SCOPE = re.compile(r"attention_[0-9a-f]{8}")
 
 
@@ -269,24 +274,28 @@ def _find_capability(kind: str) -> int:
     return next((each.chip.major for each in known if each.chip), _HOPPER)
 
 
-def _lacks_packing(device: Any) -> bool:
-    """Returns whether this host's cuDNN is too old for packed rows on its GPU."""
-    is_narrow = _find_capability(device.device_kind) in _NARROW_CAPABILITIES
-    # If the version is unknown, the trial decides.
-    return is_narrow and 0 < read_cudnn_version() < _MIN_PACKING_CUDNN
-
-
 def _find_objection(kernel: str, case: AttentionCase, device: Any) -> str:
     """Returns why this process cannot use a kernel. Only a `device` can try it."""
     if not is_fusion_allowed():
         return f"{ATTENTION_ENV} is `blockwise`"
     if kernel == "cudnn" and needs_fallback(Fallback.UNFUSED_ATTENTION):
         return f"Diamond cannot call cuDNN through jax {jax.__version__}"
+    is_packed = kernel == "cudnn" and case.has_documents and device is not None
+    is_limited = (
+        is_packed and _find_capability(device.device_kind) in _NARROW_CAPABILITIES
+    )
     # The hosts of a mesh may have different versions, so they must agree on this too.
-    if kernel == "cudnn" and case.has_documents and device and _lacks_packing(device):
+    # If the version is unknown, the trial decides.
+    if is_limited and 0 < read_cudnn_version() < _MIN_PACKING_CUDNN:
         return (
             "packed rows need cuDNN 9.18.1 on this GPU: upgrade `nvidia-cudnn-cu12` or "
             "`-cu13`, set `pack = false` for chats, or omit a text's `separator`"
+        )
+    if is_limited and _DETERMINISM_FLAG.search(os.environ.get("XLA_FLAGS", "")):
+        return (
+            "cuDNN has no deterministic kernel for packed rows on this GPU: remove "
+            "that flag from XLA_FLAGS, set `pack = false` for chats, or omit a text's "
+            "`separator`"
         )
     # Splash attention has 32-bit indices, and cannot raise the precision of a product.
     for setting in ("jax_enable_x64", "jax_default_matmul_precision"):

@@ -41,6 +41,10 @@ class AttentionCase(NamedTuple):
     window: int | None
 
 
+class KernelCallError(Exception):
+    """Diamond's own call of a kernel is at fault, and neither a driver nor a device."""
+
+
 def is_fusion_allowed() -> bool:
     """Returns whether `DIAMOND_ATTENTION` leaves the kernels on.
 
@@ -57,13 +61,23 @@ def is_fusion_allowed() -> bool:
 
 @cache
 def try_kernel(kernel: Attend, case: AttentionCase, device: jax.Device) -> str:
-    """Returns "" if a kernel runs and is right. Otherwise it warns, and returns why."""
+    """Returns "" if a kernel runs and is right. Otherwise it warns, and returns why.
+
+    Raises:
+        KernelCallError: If the kernel cannot even be traced and lowered.
+    """
     try:
         # JAX keeps the current trace and mesh per thread, so a new one starts afresh.
         with ThreadPoolExecutor(1) as pool:
             error = pool.submit(_measure_error, kernel, case, device).result()
-    except Exception as failure:  # JAX, XLA and cuDNN each have their own types.
-        cause = str(failure).strip().partition("\n")[0] or type(failure).__name__
+    except jax.errors.JaxRuntimeError as refusal:  # XLA passes on those of cuDNN.
+        cause = _summarize(refusal)
+    except Exception as fault:
+        raise KernelCallError(
+            "Diamond calls the fused kernel of attention wrongly for jax "
+            f"{jax.__version__}; set {ATTENTION_ENV}=blockwise to train without it: "
+            f"{_summarize(fault)}"
+        ) from fault
     else:
         if error <= MAX_TRIAL_ERROR:
             return ""
@@ -76,6 +90,10 @@ def try_kernel(kernel: Attend, case: AttentionCase, device: jax.Device) -> str:
         stacklevel=1,
     )
     return reason
+
+
+def _summarize(error: Exception) -> str:
+    return str(error).strip().partition("\n")[0] or type(error).__name__
 
 
 def _make_trial_documents(case: AttentionCase) -> list[np.ndarray | None]:

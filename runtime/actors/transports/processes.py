@@ -23,7 +23,7 @@ from diamond.runtime.actors.transports.interface import Inbox, ListenerTransport
 from diamond.runtime.actors.transports.peer_routes import PEERS_ENV
 from diamond.runtime.base.supervisor.blame import describe_exit
 from diamond.runtime.base.supervisor.workers import kill_process, start_process
-from diamond.runtime.gpus import assign_devices
+from diamond.runtime.gpus import assign_gpus
 
 # Environment variables that pass a member its socket descriptor and heartbeat timeout.
 SOCKET_ENV = "DIAMOND_COORDINATOR_SOCKET"
@@ -183,24 +183,31 @@ class ProcessTransport(ListenerTransport):
         arguments: Arguments to the Python interpreter that run a member.
         devices_per_member: Number of local devices reserved for each member.
         timeout: Seconds of silence after which a member counts as lost.
+        max_members: The most that live at once, and so may have to share a GPU.
     """
 
     def __init__(
-        self, arguments: Sequence[str], devices_per_member: int, timeout: float
+        self,
+        arguments: Sequence[str],
+        devices_per_member: int,
+        timeout: float,
+        max_members: int = 1,
     ) -> None:
         super().__init__()
         self._command = [sys.executable, *arguments]
         self._environment = dict(os.environ)
         self._devices_per_member = devices_per_member
         self._timeout = timeout
+        self._max_members = max_members
         self._slots: dict[int, int] = {}  # member -> index of its device range
         self._key = secrets.token_hex()  # With it, the members know each other.
 
     def start(self, member: int) -> None:
-        """Spawns a member on the lowest range of devices that no live member uses."""
+        """Spawns a member in the lowest slot for devices that no live member has."""
         in_use = {self._slots[live_member] for live_member in self._listeners}
         slot = next(i for i in itertools.count() if i not in in_use)
-        environment = self._environment | assign_devices(slot, self._devices_per_member)
+        gpus = assign_gpus(slot, self._devices_per_member, self._max_members)
+        environment = self._environment | gpus
         # A Ray actor has already set this, since the others are on other nodes.
         environment.setdefault(PEERS_ENV, f"{member} {self._key}")
         listener = _ProcessListener(

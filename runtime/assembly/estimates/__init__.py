@@ -10,5 +10,6 @@ site's consent print. Its arguments come from these modules:
 * `engines.py` chooses between the mesh engine and the actor engine.
 
 `compiler/cost/` prices the steps. `whole_run.py` adds the evaluations, the checkpoints
-and the transfer of the final model, by the rules of `shares.py`.
+and the transfer of the final model, by the rules of `shares.py`. `precision_gain.py`
+tells a run in fp32 on a GPU what bf16 would gain.
 """

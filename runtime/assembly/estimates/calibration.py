@@ -24,10 +24,10 @@ from diamond.runtime.assembly.estimates.own_step import find_own_step
 from diamond.runtime.assembly.estimates.probes import measure_machine
 from diamond.runtime.base.storage import files
 from diamond.runtime.core.data.dataset import LogFn, no_log
-from diamond.runtime.gpus import count_usable_bytes
+from diamond.runtime.gpus import count_usable_bytes, read_gpu_share
 
 # Raise this when the probes or the formulas change the meaning of a speed.
-_VERSION = 2
+_VERSION = 3
 _MAX_FILE_BYTES = 4096
 _RATES = ("memory", "product_flops", "bandwidth", "coding_rate", "core_share")
 # Keeps the figures of one process alike if the cache is read-only.
@@ -77,6 +77,7 @@ def find_cache_file(precision: str, *subjects: object) -> Path:
     """Returns the file for the speeds of this machine, for anything in `subjects`."""
     device_kind = jax.local_devices()[0].device_kind
     facts = _VERSION, _name_processor(), count_cores(), device_kind, jax.__version__
+    subjects += (read_gpu_share(),)  # A GPU's `memory` depends on it.
     digest = hashlib.sha256(repr(facts + subjects).encode()).hexdigest()[:12]
     return files.find_cache_directory() / f"machine-{precision}-{digest}.json"
 

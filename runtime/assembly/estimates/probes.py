@@ -17,7 +17,14 @@ import numpy as np
 
 from diamond.compiler.backend.cores import count_cores
 from diamond.compiler.cost.compute import count_memory_bytes
-from diamond.compiler.cost.machine import CODING_BYTES, Machine
+from diamond.compiler.cost.machine import (
+    BARE_MEMORY_EFFICIENCY,
+    BARE_PRODUCT_EFFICIENCY,
+    CODING_BYTES,
+    MEMORY_EFFICIENCY,
+    PRODUCT_EFFICIENCY,
+    Machine,
+)
 from diamond.compiler.exchange.compression.int8 import int8
 from diamond.compiler.exchange.payloads.compressed_mean import compressed_mean
 from diamond.compiler.exchange.wire import MessageRecorder
@@ -27,7 +34,7 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.system.memory import find_host_memory
-from diamond.runtime.gpus import JAX_GPU_SHARE, read_gpu_share
+from diamond.runtime.gpus import read_gpu_share
 
 # Runs a program once, and returns when its results are there.
 Probe = Callable[[], Any]
@@ -68,7 +75,10 @@ def measure_machine(precision: str) -> Machine:
 def measure_accelerator(
     device: jax.Device, precision: str, size: int = 8192, seconds: float | None = None
 ) -> Machine:
-    """Returns the speeds of a product and of a sum of two square matrices."""
+    """Returns the speeds of a step, from a product and a sum of two square matrices.
+
+    On a GPU, a step sustains less than such a bare operation does.
+    """
     dtype = {"bf16": jnp.bfloat16, "fp32": jnp.float32, "fp64": jnp.float64}[precision]
     x = jax.random.normal(jax.random.key(0), (size, size), dtype)
     y = x.T
@@ -78,15 +88,17 @@ def measure_accelerator(
         [lambda f=f: [f(x, y) for _ in range(10)] for f in (multiply, add)],
         seconds,
     )
-    bandwidth = 10 * 3 * x.nbytes / total
+    flops, bandwidth = 10 * 2 * size**3 / product, 10 * 3 * x.nbytes / total
     memory = (device.memory_stats() or {}).get("bytes_limit", 2**63)
     if device.platform == "gpu":
-        # This process may have JAX's default share of the memory, and a run takes more.
-        memory = int(memory * read_gpu_share() / read_gpu_share(JAX_GPU_SHARE))
+        # Unless the environment names a share, this process's limit is the whole GPU.
+        memory = int(memory * read_gpu_share() / read_gpu_share(default=1.0))
+        flops *= PRODUCT_EFFICIENCY / BARE_PRODUCT_EFFICIENCY
+        bandwidth *= MEMORY_EFFICIENCY / BARE_MEMORY_EFFICIENCY
     return Machine(
         MEASURED,
         memory=memory,
-        product_flops=10 * 2 * size**3 / product,
+        product_flops=flops,
         bandwidth=bandwidth,
         coding_rate=bandwidth / CODING_BYTES,
         platform=device.platform,

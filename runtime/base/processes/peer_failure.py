@@ -22,7 +22,7 @@ from diamond.runtime.failures import (
     SetupError,
 )
 
-# JAX, Gloo and Orbax have no exception type for a lost peer, so we match message text.
+# JAX, Gloo, NCCL and Orbax have no exception type for a lost peer, so we match text.
 PEER_LOSS_MARKERS = (
     "coordination service",
     "CoordinationService",
@@ -33,6 +33,9 @@ PEER_LOSS_MARKERS = (
     "Connection closed by peer",
     "Connection reset by peer",
     "Socket closed",
+    # XLA begins each of NCCL's errors with "NCCL operation", even a local one.
+    "remote process exited or there was a network error",
+    "Connection closed by remote peer",
 )
 # Reported by Gloo, the CPU collectives library, if the processes never connected.
 GLOO_INIT_ERROR = "Gloo context initialization failed"

@@ -14,7 +14,13 @@ from jax.sharding import Mesh, PartitionSpec
 
 from diamond.runtime.base.processes.peers import Peers
 from diamond.runtime.devices import check_tpus_unshared
-from diamond.runtime.gpus import count_local_gpus, find_visible_gpus, restrict_gpus
+from diamond.runtime.gpus import (
+    check_gpus_unshared,
+    count_local_gpus,
+    list_nvidia_gpus,
+    read_visible_gpus,
+    restrict_gpus,
+)
 
 
 def share_gpus(peers: Peers, num_local: int | None) -> None:
@@ -28,11 +34,12 @@ def share_gpus(peers: Peers, num_local: int | None) -> None:
             of all.
 
     Raises:
-        SetupError: If the machine has TPUs, which its processes cannot divide.
+        SetupError: If the machine has TPUs, which its processes cannot divide, or too
+            few GPUs.
     """
-    # Containers may share a host name, and each have the device files of other GPUs.
-    visible, device_files = find_visible_gpus()
-    view = [socket.gethostname(), visible, device_files]
+    # Containers may share a host name, and each have other GPUs under the same numbers.
+    visible = read_visible_gpus()
+    view = [socket.gethostname(), visible, list_nvidia_gpus()]
     ranks = [r for r, other in enumerate(peers.all_gather(view)) if other == view]
     # A user who sets one of these variables has divided the chips by hand.
     if not {"TPU_VISIBLE_CHIPS", "TPU_VISIBLE_DEVICES"} & os.environ.keys():
@@ -43,9 +50,11 @@ def share_gpus(peers: Peers, num_local: int | None) -> None:
     if num_local is None and len(ranks) == 1:
         return
     num_local = num_local or max(count_local_gpus() // len(ranks), 1)
+    check_gpus_unshared(len(ranks), num_local)
     # With `--gpus-per-task`, SLURM confines each task to GPUs of its own, and numbers
-    # them from 0 in every task. A list too short for all of them is such a private one.
-    is_private = visible is not None and visible.count(",") < num_local * len(ranks) - 1
+    # them from 0 in every task. Without NVIDIA's driver to tell them apart, a list too
+    # short for all tasks is taken for such a private one.
+    is_private = visible is not None and len(visible) < num_local * len(ranks)
     first = 0 if is_private else ranks.index(peers.rank) * num_local
     restrict_gpus(",".join(map(str, range(first, first + num_local))))
 

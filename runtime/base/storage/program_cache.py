@@ -11,6 +11,8 @@ data, as a column's mean or the weight of a class does. So only the user may rea
 and a command keeps none under a site's policy, a scheme's own `policy`, or `privacy`.
 Batches and the keys of `privacy` are arguments of a program, and never part of it.
 
+One entry for each kind of GPU has the kernels that XLA has chosen by timing them.
+
 Only commands use the cache. A program that calls the Python API keeps JAX as it has set
 it up, and so does a user who has set `JAX_COMPILATION_CACHE_DIR`.
 """
@@ -147,18 +149,15 @@ def keep_programs_in(folder: Path, note: NoteFn) -> ProgramCache | None:
     """
     import jax
 
+    from diamond.compiler.backend.compat.autotuning import keep_autotuning_in
     from diamond.compiler.backend.compat.cache import install_cache
     from diamond.compiler.backend.compat.processes import get_process_index_and_count
 
     settings, max_bytes = jax.config.values, _read_limit()
     is_off = not max_bytes or not settings["jax_enable_compilation_cache"]
-    # JAX stores only what the first process of a mesh compiles, so on their own
-    # disks the others would find nothing. The first would then wait for them in a
-    # collective, for which gloo allows only 30 seconds.
-    has_peers = get_process_index_and_count()[1] > 1
     # XLA writes the dumps that a user asks for only while it compiles.
     is_dumped = "--xla_dump_to" in os.environ.get("XLA_FLAGS", "")
-    if is_off or has_peers or is_dumped or settings["jax_compilation_cache_dir"]:
+    if is_off or is_dumped or settings["jax_compilation_cache_dir"]:
         return None
     # A service's account may have no home directory. The path is then relative, and no
     # cache is kept.
@@ -180,7 +179,13 @@ def keep_programs_in(folder: Path, note: NoteFn) -> ProgramCache | None:
     # JAX compiles a damaged entry again, which replaces it, so its warning is hidden.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation")
     cache = ProgramCache(folder, max_bytes)
-    install_cache(cache, lambda: drop_lines(_FALSE_ALARM))
+    # The hosts of a mesh agree on their kernels, whichever of them each has kept.
+    keep_autotuning_in(cache)
+    # JAX stores only what the first process of a mesh compiles, so on their own
+    # disks the others would find nothing. The first would then wait for them in a
+    # collective, for which gloo allows only 30 seconds.
+    if get_process_index_and_count()[1] == 1:
+        install_cache(cache, lambda: drop_lines(_FALSE_ALARM))
     return cache
 
 

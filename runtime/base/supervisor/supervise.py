@@ -38,7 +38,7 @@ from diamond.runtime.failures import (
     RunInterruptedError,
     SetupError,
 )
-from diamond.runtime.gpus import assign_devices
+from diamond.runtime.gpus import assign_gpus, check_gpus_unshared
 
 MAX_BACKOFF_SECONDS = 60.0
 
@@ -80,13 +80,14 @@ def supervise(config: LaunchConfig) -> None:
     again. Must be called on the main thread, since it installs signal handlers.
 
     Raises:
-        SetupError: If the workers would have to share TPUs.
+        SetupError: If the workers would have to share TPUs or GPUs.
         RunInterruptedError: If the supervisor receives a stop signal.
         RunError: If a worker fails and no restart is left.
         ChildExitError: If a worker exits for a reason that a restart would not fix.
             Carries the worker's exit code.
     """
     check_tpus_unshared(config.num_hosts)
+    check_gpus_unshared(config.num_hosts, config.devices_per_host)
     hosts: FixedHosts | ElasticHosts = FixedHosts(config.num_hosts)
     if config.elastic is not None:
         hosts = ElasticHosts(config.num_hosts, config.elastic)
@@ -190,7 +191,7 @@ def _start_workers(
             for rank, host in enumerate(hosts.active):
                 options = ["--process-id", str(rank)] if num_processes > 1 else []
                 # Index by host, not by rank, so that a host keeps its accelerators.
-                env = os.environ | assign_devices(host, config.devices_per_host)
+                env = os.environ | assign_gpus(host, config.devices_per_host)
                 heartbeat_file = Path(heartbeat_dir, f"rank-{rank}.json")
                 workers.append(Worker(rank, [*command, *options], env, heartbeat_file))
             yield workers

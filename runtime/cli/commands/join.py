@@ -42,7 +42,7 @@ from diamond.runtime.cli.site_data import site_data
 from diamond.runtime.cli.upload_limit import upload_limit
 from diamond.runtime.devices import choose_heap
 from diamond.runtime.failures import SetupError
-from diamond.runtime.gpus import claim_gpu_memory
+from diamond.runtime.gpus import PREALLOCATE_ENV, claim_gpu_memory
 
 MAX_MAIL_BYTES = 2**20
 # The audit log records in these words how a consent was given.
@@ -307,7 +307,7 @@ def _claim_memory(is_local: bool) -> None:
     # Only sites on this machine can reach such an address, and they may share a GPU.
     # Memory that is taken gradually fragments, so other sites take theirs at once.
     if is_local:
-        os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
+        os.environ.setdefault(PREALLOCATE_ENV, "false")
 
 
 def _confirm(details: str, question: str = _TAKE_PART) -> bool:

@@ -23,6 +23,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.needs import Option
 from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.runtime.base.processes.elastic import ElasticMesh, find_elastic_mesh
 from diamond.runtime.base.processes.layout import count_local_devices
 from diamond.runtime.base.storage.bucket_paths import show_urls
@@ -234,6 +235,9 @@ def launch(**values: Any) -> None:
         args.file, args.overrides, policy=load_policy(args.policy_file)
     )
     run_dir = args.out or Path("runs") / scheme.name
+    if find_regime(scheme.model).is_on_host:
+        # These workers compute on CPUs, so they need no GPU each.
+        os.environ.setdefault("JAX_PLATFORMS", "cpu")
     if args.engine == "actors":
         from diamond.runtime.cli.launch_actors import launch_actors
 

@@ -17,7 +17,12 @@ from jax import lax
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.backend.compat.processes import count_tpu_chips, has_gpu
-from diamond.compiler.cost.machine import MEMORY_EFFICIENCY, PRODUCT_EFFICIENCY, Machine
+from diamond.compiler.cost.machine import (
+    BARE_PRODUCT_EFFICIENCY,
+    MEMORY_EFFICIENCY,
+    PRODUCT_EFFICIENCY,
+    Machine,
+)
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import Transport, estimate_message_seconds
 from diamond.dsl.diagnostics.wording import format_bytes, format_seconds, format_si
@@ -102,6 +107,8 @@ def check_product(found: Sequence[jax.Device], peers: Peers) -> Result:
     if wrong := _find_wrong_products(own, precision, size):
         names = ", ".join(f"device {each.id}" for each in wrong)
         return Result("wrong", f"the product has wrong values on {names}")
+    if device.platform == "gpu":  # Report the bare product, as a data sheet would.
+        flops *= BARE_PRODUCT_EFFICIENCY / PRODUCT_EFFICIENCY
     detail = f"{format_si(flops, 'FLOP/s')} in {precision}"
     figures: dict[str, Any] = {"flops": flops}
     if device.platform == "gpu":

@@ -122,7 +122,10 @@ class ReplicaReport:
             explain_session(session, self.machine, self.step, topics, self.engine)
         )
         if self.certificate:
-            peaks = describe_peaks(self.compiled, "compiled, not run")
+            method = "compiled, not run"
+            if (named := session.scheme.accelerator) and not self.is_for_target:
+                method = f"compiled for CPUs; for {named}, use --certify alone"
+            peaks = describe_peaks(self.compiled, method)
             sections += str(self.certificate), peaks
         if session.student and topics:
             sections.append(describe_heading(session.student.plan))

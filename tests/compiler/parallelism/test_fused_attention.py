@@ -8,6 +8,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 import pytest
+from jax._src.cudnn import fused_attention_stablehlo as primitives
 from jax.experimental.pallas.ops.tpu import splash_attention as splash
 from jax.sharding import Mesh, PartitionSpec
 
@@ -15,7 +16,11 @@ from diamond.compiler.backend.compat import get_manual_device_kind, make_splash_
 from diamond.compiler.backend.compat.private import Fallback
 from diamond.compiler.parallelism.layers import fused_attention as fused
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
-from diamond.compiler.parallelism.layers.kernel_trial import AttentionCase, try_kernel
+from diamond.compiler.parallelism.layers.kernel_trial import (
+    AttentionCase,
+    KernelCallError,
+    try_kernel,
+)
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
 from diamond.runtime.core.models.attention import causal_attention
 from tests.helpers.kernels import stand_in_for_cudnn
@@ -115,6 +120,18 @@ def test_the_passes_follow_the_documents_and_not_the_padding() -> None:
     assert counts == [1, 2, 1, 2, 30, 0]
 
 
+@pytest.mark.parametrize(("kv_heads", "num_slots"), [(32, 16), (8, 8)])
+def test_the_slots_workspace_has_at_most_two_gib(kv_heads, num_slots, cudnn) -> None:
+    q, k = (jax.ShapeDtypeStruct((1, 8192, n, 128), "bfloat16") for n in (32, kv_heads))
+    ids = jax.ShapeDtypeStruct((1, 8192), "int32")
+    with mock.patch.object(primitives._dot_product_attention_fwd_p, "bind") as bind:
+        bind.side_effect = InterruptedError
+        with pytest.raises(InterruptedError):
+            jax.eval_shape(partial(fused.cudnn_attention, window=None), q, k, k, ids)
+    lengths = bind.call_args.args[4]
+    assert lengths.shape == (1, num_slots)
+
+
 @pytest.fixture
 def choose(monkeypatch):
     """Returns a function that names the attention which a kind of device gets."""
@@ -174,6 +191,11 @@ def test_cudnns_limits_follow_the_gpu_and_the_version(choose, monkeypatch, capab
     expected = "cudnn" if capability in ("9.0", "10.0") else "blockwise"
     install(91801)
     assert (on_gpu(ids=ids), on_gpu(dim=256)) == ("cudnn", expected)
+    with monkeypatch.context() as patch:
+        patch.setenv("XLA_FLAGS", "--xla_gpu_exclude_nondeterministic_ops=true")
+        assert (on_gpu(), on_gpu(ids=ids)) == ("cudnn", expected)
+        patch.setenv("XLA_FLAGS", "--xla_gpu_deterministic_ops=false")
+        assert on_gpu(ids=ids) == "cudnn"
     install(91800)
     assert (on_gpu(), on_gpu(ids=ids)) == ("cudnn", expected)
     # This machine's cuDNN says nothing about a GPU that is only described.
@@ -210,12 +232,20 @@ def test_kernels_need_a_mesh_that_is_manual_throughout() -> None:
     assert kinds == [None, None, "cpu"]
 
 
-def test_a_kernel_that_does_not_run_fails_its_trial() -> None:
-    with pytest.warns(
-        RuntimeWarning, match="fails its trial on cpu: .*DIAMOND_ATTENTION"
-    ):
-        cpu = jax.devices()[0]
-        assert try_kernel(fused.cudnn_attention, SMALL_CASE, cpu)
+def test_a_kernel_that_the_device_refuses_fails_its_trial() -> None:
+    def refused(*_):
+        raise jax.errors.JaxRuntimeError("INTERNAL: no valid engine configs")
+
+    with pytest.warns(RuntimeWarning, match="its trial on cpu: .*DIAMOND_ATTENTION"):
+        assert "no valid engine" in try_kernel(refused, SMALL_CASE, jax.devices()[0])
+
+
+def test_a_wrong_call_of_a_kernel_is_an_error(monkeypatch) -> None:
+    primitive = SimpleNamespace(bind=lambda *operands, scale: None)
+    monkeypatch.setattr(primitives, "_dot_product_attention_fwd_p", primitive)
+    case = SMALL_CASE._replace(window=5)  # No other test has left a trace of it.
+    with pytest.raises(KernelCallError, match="unexpected keyword argument 'seed'"):
+        try_kernel(fused.cudnn_attention, case, jax.devices()[0])
 
 
 @pytest.mark.slow

@@ -1,12 +1,15 @@
 """The first lines of a run say what is trained, where, and how."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
+from diamond.runtime.assembly import overview
 from diamond.runtime.assembly.overview import describe_actors, describe_run
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.devices import keep_precision
@@ -63,3 +66,26 @@ def test_adapters_are_counted_apart():
     session = open_session(scheme, Path())
     assert "682 parameters (72 trained)" in describe_run(session)[0]
     assert "in NumPy" in describe_run(replace(session, engine="reference"))[0]
+
+
+@pytest.mark.fast_cases("large")
+@pytest.mark.parametrize("case", ["large", "tiny", "bf16", "before Ampere"])
+def test_a_run_in_fp32_on_a_gpu_says_what_bf16_would_gain(monkeypatch, case):
+    width, precision = (
+        8 if case == "tiny" else 4096,
+        "bf16" if case == "bf16" else "fp32",
+    )
+    text = f"""model mlp {{ width = {width}; layers = 3 }}
+    data digits {{ batch = 999 }}
+    train {{ precision = {precision}; optimizer = sgd(lr = 0.1) }}"""
+    session = open_session(load_text(text)[0], Path())
+    capability = "7.5" if case == "before Ampere" else "9.0"
+    gpu = SimpleNamespace(
+        platform="gpu", device_kind="NVIDIA H200", compute_capability=capability
+    )
+    monkeypatch.setattr(
+        overview, "jax", SimpleNamespace(local_devices=lambda **_: [gpu])
+    )
+    gains = re.findall(r"bf16`, .* about (\S+) times", "".join(describe_run(session)))
+    # The peaks of products differ 15-fold, and the rest of a step gains less.
+    assert [4 < float(gain) < 15 for gain in gains] == [True] * (case == "large")

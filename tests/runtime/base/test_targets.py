@@ -46,7 +46,7 @@ def test_the_verdict_and_other_devices_are_told(monkeypatch):
     partial = targets.describe_fit("v5e", 10**9, "estimated", is_whole=False)
     assert partial.startswith("may fit on v5e")
     assert "MEM_FRACTION" not in targets.describe_fit("a100", 50 * 2**30, "estimated")
-    assert "MEM_FRACTION=0.9" in targets.describe_fit("a100", 70 * 2**30, "estimated")
+    assert "MEM_FRACTION" not in targets.describe_fit("a100", 70 * 2**30, "estimated")
     assert "takes 90% of the GPU" in targets.describe_fit("a100", 75 * 2**30, "")
     assert targets.describe_mismatch("a100", jax.devices()).endswith("uses cpu")
 

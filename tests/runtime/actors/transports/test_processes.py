@@ -9,7 +9,8 @@ import pytest
 from diamond.runtime.actors.messages import RawMessage, receive_message
 from diamond.runtime.actors.transports import processes
 from diamond.runtime.actors.transports.processes import ProcessTransport, SocketLink
-from diamond.runtime.gpus import LOCAL_DEVICES_ENV
+from diamond.runtime.gpus import GPU_SHARE_ENV, LOCAL_DEVICES_ENV
+from tests.helpers.gpus import pretend_gpus
 from tests.helpers.transports import ECHO, TIMEOUT, ask, start, wait_for_loss
 
 
@@ -50,3 +51,14 @@ def test_a_successor_has_the_devices_that_became_free():
             ask(transport, m, kind="look up", name=LOCAL_DEVICES_ENV) for m in (1, 2)
         ]
     assert [each["value"] for each in said] == ["2,3", "0,1"]
+
+
+def test_members_divide_a_single_gpu(monkeypatch):
+    pretend_gpus(monkeypatch, 1)
+    with ProcessTransport(ECHO, 1, TIMEOUT, max_members=2) as transport:
+        start(transport, 0, 1)
+        for name, value in (LOCAL_DEVICES_ENV, "0"), (GPU_SHARE_ENV, "0.4500"):
+            for member in 0, 1:
+                assert (
+                    ask(transport, member, kind="look up", name=name)["value"] == value
+                )

@@ -13,6 +13,7 @@ from diamond.runtime.devices import prepare_devices
 from diamond.runtime.failures import PeerLostError, SetupError
 
 JOIN = "diamond.runtime.base.processes.join"
+NCCL = "INTERNAL: NCCL operation ncclGroupEnd() failed:"
 
 
 @pytest.mark.parametrize(
@@ -21,6 +22,11 @@ JOIN = "diamond.runtime.base.processes.join"
         ("Timeout waiting at barrier 'save': Task 1 heartbeat timeout", PeerLostError),
         (
             "UNKNOWN: [Gloo] Connection closed by peer [127.0.0.1]:9\nmore",
+            PeerLostError,
+        ),
+        (f"{NCCL} remote process exited or there was a network error", PeerLostError),
+        (
+            f"{NCCL} internal error. Connection closed by remote peer b<7>",
             PeerLostError,
         ),
         ("UNKNOWN: Gloo context initialization failed: refused", SetupError),
@@ -38,6 +44,7 @@ def test_the_loss_of_another_process_is_no_bug(text, kind, monkeypatch):
 
 def test_other_errors_stay_what_they_are(monkeypatch):
     monkeypatch.setitem(sys.modules, JOIN, sys)
+    assert as_peer_failure(RuntimeError(f"{NCCL} unhandled cuda error")) is None
     assert as_peer_failure(ValueError("the loss is not finite")) is None
     assert as_peer_failure(TypeError("no rule for optimization_barrier")) is None
 

@@ -10,6 +10,7 @@ from diamond.compiler.backend.compat import make_mesh
 from diamond.compiler.program.certificate.hlo import read_collectives
 from diamond.runtime.base.processes import placement
 from diamond.runtime.failures import PeerLostError, SetupError
+from tests.helpers.gpus import pretend_gpus
 from tests.helpers.launching import pretend_tpus
 
 
@@ -23,7 +24,7 @@ def take_gpus(monkeypatch):
         views = [[host, ids] for host, ids in zip(hosts, visible, strict=True)]
 
         def gather(own):
-            return [[*view, *own[2:]] for view in views]
+            return [[host, ids and ids.split(","), *own[2:]] for host, ids in views]
 
         for rank, (host, ids) in enumerate(views):
             monkeypatch.setattr(placement.socket, "gethostname", lambda h=host: h)
@@ -64,6 +65,13 @@ def test_processes_on_one_node_divide_its_gpus(take_gpus):
 def test_gpus_that_the_scheduler_has_divided_stay_so(take_gpus):
     assert take_gpus("aa", ["0,1", "2,3"], 2) == ["0,1"] * 2
     assert take_gpus("aa", ["0,1", "0,1"], 2) == ["0,1"] * 2  # confined by cgroups
+
+
+def test_processes_that_see_the_same_single_gpu_are_refused(take_gpus, monkeypatch):
+    pretend_gpus(monkeypatch, 1)
+    assert take_gpus("ab", [None] * 2, 1) == ["0", "0"]
+    with pytest.raises(SetupError, match="2 processes of one mesh need 2 GPUs"):
+        take_gpus("aa", ["0"] * 2, 1)
 
 
 def test_gpus_that_the_user_has_chosen_stay_so(take_gpus, monkeypatch):

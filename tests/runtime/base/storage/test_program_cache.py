@@ -8,6 +8,7 @@ from pathlib import Path
 import jax
 import pytest
 
+from diamond.compiler.backend.compat import autotuning
 from diamond.compiler.backend.compat import cache as compat_cache
 from diamond.compiler.backend.compat import processes as compat_processes
 from diamond.dsl.load import load_text
@@ -92,12 +93,20 @@ def installed(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.delenv(LIMIT_VARIABLE)
     monkeypatch.setattr(program_cache, "_note", None)
+    monkeypatch.setattr(autotuning, "_store", None)
     monkeypatch.setattr(program_cache, "_opened", None, raising=False)
     monkeypatch.setattr(compat_cache, "install_cache", lambda x, _: stores.append(x))
     chosen = jax.config.values["jax_compilation_cache_dir"]
     jax.config.update("jax_compilation_cache_dir", None)
     yield stores
     jax.config.update("jax_compilation_cache_dir", chosen)
+
+
+def test_processes_of_a_mesh_keep_only_their_autotuning(installed, monkeypatch):
+    monkeypatch.setattr(compat_processes, "get_process_index_and_count", lambda: (0, 2))
+    program_cache.allow_cache(pytest.fail)
+    program_cache.open_cache()
+    assert not installed and isinstance(autotuning._store, ProgramCache)
 
 
 def test_only_a_command_opens_the_cache_and_only_once(installed, tmp_path):
@@ -111,7 +120,7 @@ def test_only_a_command_opens_the_cache_and_only_once(installed, tmp_path):
 
 
 @pytest.mark.parametrize(
-    "reason", ["off", "own", "dump", "policy", "processes", "no home", "read-only"]
+    "reason", ["off", "own", "dump", "policy", "no home", "read-only"]
 )
 def test_no_cache_is_opened_in_silence(installed, tmp_path, monkeypatch, reason):
     program_cache.allow_cache(pytest.fail)
@@ -125,9 +134,6 @@ def test_no_cache_is_opened_in_silence(installed, tmp_path, monkeypatch, reason)
     elif reason == "policy":
         Path("policy.diamond").write_text("policy { every = 50 }")
         load_policy("policy.diamond")
-    elif reason == "processes":
-        name = "get_process_index_and_count"
-        monkeypatch.setattr(compat_processes, name, lambda: (0, 2))
     else:
         monkeypatch.setenv("XDG_CACHE_HOME", "~" if reason == "no home" else os.devnull)
     program_cache.open_cache()
