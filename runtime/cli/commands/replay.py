@@ -43,7 +43,7 @@ def replay(run: Path, engine: str) -> None:
     A run of `launch --engine actors` depends on when workers were late, lost or
     replaced. This command repeats the logged events in one process. The run must not
     have been resumed from a checkpoint. On CPUs, the replay needs as many cores as the
-    run had.
+    run had. On GPUs, both need XLA's flag for deterministic kernels.
 
     Exits with 3 if the compiled steps do not reproduce the last checkpoint exactly, or
     if the reference engine disagrees in fp64. In lower precisions, even correct runs
