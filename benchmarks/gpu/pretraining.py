@@ -7,8 +7,8 @@ are a fresh draw of `transformers`. These are the parts, of which all run by def
 
     prepare   writes the text, the weights and the scheme into FOLDER
     diamond   trains them with `diamondc run`, in bf16
-    pytorch   trains the model of `transformers` in a plain loop, on the same batches
     diloco    trains eight replicas on one device, kills the run, and resumes it
+    pytorch   trains the model of `transformers` in a plain loop, on the same batches
 
 Each training prints a line of JSON with its held-out loss.
 """
@@ -107,14 +107,13 @@ def train_with_diamond(folder: Path) -> dict[str, float]:
     }
 
 
-def train_with_pytorch(folder: Path) -> dict[str, float]:
+def train_with_pytorch(folder: Path, device: str) -> dict[str, float]:
     import torch
     import transformers
 
     import diamond
 
     data, steps = open_data(folder), diamond.load(folder / "gpt2.diamond").train.steps
-    device = "cuda" if torch.cuda.is_available() else "cpu"
     model = transformers.GPT2LMHeadModel.from_pretrained(folder / "base").to(device)
     optimizer = torch.optim.AdamW(
         model.parameters(), PEAK_RATE, BETAS, EPSILON, weight_decay=0, fused=True
@@ -169,14 +168,17 @@ def train_replicas(folder: Path, steps: int) -> dict[str, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("folder", type=Path)
-    all_parts = ["prepare", "diamond", "pytorch", "diloco"]
+    # PyTorch comes last, since this process then keeps its part of the GPU.
+    all_parts = ["prepare", "diamond", "diloco", "pytorch"]
     parser.add_argument("parts", nargs="*", choices=all_parts)
     parser.add_argument("--tiny", action="store_true", help="rehearse on a CPU")
     parser.add_argument("--tokenizer", type=Path, help="GPT-2's, if it is at hand")
     args = parser.parse_args()
     trainings = {
         "diamond": train_with_diamond,
-        "pytorch": train_with_pytorch,
+        "pytorch": lambda folder: train_with_pytorch(
+            folder, "cpu" if args.tiny else "cuda"
+        ),
         "diloco": lambda folder: train_replicas(folder, 40 if args.tiny else 400),
     }
     for part in args.parts or all_parts:

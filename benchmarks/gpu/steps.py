@@ -4,8 +4,8 @@
     python -m benchmarks.gpu.steps report         needs no GPU
 
 `measure` adds a row to `results/gpu_steps.jsonl`. Its time is the median of three turns
-of at least four steps, and its memory is the peak of JAX's allocator, from the first
-weight on. `report` asks `explain` about the latest row of each job.
+of at least four steps, and its memory is the peak of JAX's allocator, which also
+serves the autotuning. `report` asks `explain` about the latest row of each job.
 """
 
 import argparse

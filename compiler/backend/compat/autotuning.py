@@ -10,6 +10,7 @@ gets a folder of its own, and the choices are kept as one archive in a store.
 
 import contextlib
 import io
+import os
 import tempfile
 import zipfile
 from collections.abc import Iterator
@@ -51,8 +52,9 @@ def reuse_autotuning(device: jax.Device | None) -> Iterator[dict[str, Any]]:
     if _store is None or device is None:
         yield {}
         return
-    versions = jax.__version__, device.client.platform_version
-    key = f"autotuning for {device.device_kind} with {versions}"
+    # Under the flag for deterministic kernels, no choice may come from a timing.
+    setup = jax.__version__, device.client.platform_version, os.environ.get("XLA_FLAGS")
+    key = f"autotuning for {device.device_kind} with {setup}"
     with tempfile.TemporaryDirectory(prefix="diamondc-") as name:
         folder, known = Path(name), _unpack(_store.get(key))
         for path, choice in known.items():

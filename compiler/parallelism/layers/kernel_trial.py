@@ -70,14 +70,10 @@ def try_kernel(kernel: Attend, case: AttentionCase, device: jax.Device) -> str:
         # JAX keeps the current trace and mesh per thread, so a new one starts afresh.
         with ThreadPoolExecutor(1) as pool:
             error = pool.submit(_measure_error, kernel, case, device).result()
-    except jax.errors.JaxRuntimeError as refusal:  # XLA passes on those of cuDNN.
+    except KernelCallError:
+        raise
+    except Exception as refusal:  # XLA, cuDNN and a lack of memory have several types.
         cause = _summarize(refusal)
-    except Exception as fault:
-        raise KernelCallError(
-            "Diamond calls the fused kernel of attention wrongly for jax "
-            f"{jax.__version__}; set {ATTENTION_ENV}=blockwise to train without it: "
-            f"{_summarize(fault)}"
-        ) from fault
     else:
         if error <= MAX_TRIAL_ERROR:
             return ""
@@ -149,7 +145,16 @@ def _measure_error(kernel: Attend, case: AttentionCase, device: jax.Device) -> f
             compare, mesh=mesh, in_specs=whole, out_specs=whole, check_vma=False
         )
     )
-    return float(np.max([np.asarray(run(x)) for x in _make_trial_documents(case)]))
+    batches = _make_trial_documents(case)
+    try:
+        run.lower(batches[0])  # So far, neither the device nor its libraries are asked.
+    except Exception as fault:
+        raise KernelCallError(
+            "Diamond calls the fused kernel of attention wrongly for jax "
+            f"{jax.__version__}; set {ATTENTION_ENV}=blockwise to train without it: "
+            f"{_summarize(fault)}"
+        ) from fault
+    return float(np.max([np.asarray(run(ids)) for ids in batches]))
 
 
 def find_objectors(mesh: Mesh, objects: Sequence[bool]) -> list[int | None]:

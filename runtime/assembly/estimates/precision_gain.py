@@ -39,8 +39,8 @@ def describe_bf16_gain(session: Session, device: jax.Device) -> list[str]:
 def estimate_bf16_gain(session: Session, name: str) -> float:
     """Returns a step's time in fp32 over that in bf16, on a named device.
 
-    The same operations are priced with half the bytes, which saves a second trace. That
-    leaves out what fused attention would gain.
+    The step is traced only in fp32, and its operations are then priced with half the
+    bytes. That leaves out what fused attention would gain.
     """
     wide, narrow = (look_up_machine(name, each) for each in ("fp32", "bf16"))
     plan = add_work_on(wide, session.plan, session.task, session.step_shapes)

@@ -179,7 +179,8 @@ def keep_programs_in(folder: Path, note: NoteFn) -> ProgramCache | None:
     # JAX compiles a damaged entry again, which replaces it, so its warning is hidden.
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation")
     cache = ProgramCache(folder, max_bytes)
-    # The hosts of a mesh agree on their kernels, whichever of them each has kept.
+    # XLA divides the choices among the hosts of a mesh whatever each has kept, and then
+    # shares them (openxla/xla#22164).
     keep_autotuning_in(cache)
     # JAX stores only what the first process of a mesh compiles, so on their own
     # disks the others would find nothing. The first would then wait for them in a

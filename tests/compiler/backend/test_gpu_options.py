@@ -61,6 +61,8 @@ def test_the_latest_choices_for_a_kind_of_gpu_are_kept(compile_on, store, monkey
     assert compile_on("H200", "b")[1] == {"a": "A"}
     assert compile_on("H200", "c")[1] == {"a": "A", "b": "B"}
     assert compile_on("H200")[1] == {"b": "B", "c": "C"}
+    monkeypatch.setenv("XLA_FLAGS", "--xla_gpu_exclude_nondeterministic_ops=true")
+    assert compile_on("H200")[1] == {}
 
 
 def test_damaged_choices_are_made_anew(compile_on, store):

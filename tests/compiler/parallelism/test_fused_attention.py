@@ -233,11 +233,12 @@ def test_kernels_need_a_mesh_that_is_manual_throughout() -> None:
 
 
 def test_a_kernel_that_the_device_refuses_fails_its_trial() -> None:
-    def refused(*_):
-        raise jax.errors.JaxRuntimeError("INTERNAL: no valid engine configs")
+    def refused(q, *_):
+        # No CPU has this function, which XLA finds out only as it compiles.
+        return q * jax.ffi.ffi_call("absent", jax.ShapeDtypeStruct((), q.dtype))()
 
     with pytest.warns(RuntimeWarning, match="its trial on cpu: .*DIAMOND_ATTENTION"):
-        assert "no valid engine" in try_kernel(refused, SMALL_CASE, jax.devices()[0])
+        assert "absent" in try_kernel(refused, SMALL_CASE, jax.devices()[0])
 
 
 def test_a_wrong_call_of_a_kernel_is_an_error(monkeypatch) -> None:
