@@ -6,6 +6,7 @@ codes to decide whether restarting can help, so this module must not import JAX.
 """
 
 import contextlib
+import errno
 import os
 import re
 import signal
@@ -115,6 +116,10 @@ def wrap_os_errors(message: str, cls: type[Failure] = SetupError) -> Iterator[No
         raise cls(f"{message}: {format_reason(error)}") from error
 
 
+# TensorStore, Orbax's storage backend, buries the errno in a long message.
+_OS_ERROR_CODE = re.compile(r"os_error_code='(\d+)'")
+
+
 def format_reason(error: Exception) -> str:
     """Summarizes an exception in one line, for use after a colon in a message.
 
@@ -127,8 +132,7 @@ def format_reason(error: Exception) -> str:
     text = str(error).strip() or type(error).__name__
     if isinstance(error, RecursionError) and "JSON" in text:
         return "it is nested too deeply"
-    # TensorStore, Orbax's storage backend, buries the errno in a long message.
-    code = re.search(r"os_error_code='(\d+)'", text)
+    code = _OS_ERROR_CODE.search(text)
     return os.strerror(int(code[1])).lower() if code else text.splitlines()[0]
 
 
@@ -158,8 +162,10 @@ def is_out_of_memory(error: BaseException) -> bool:
         return True
     text = str(error).lower()
     # A program that has run before passes XLA's status on as a plain `ValueError`.
+    # TensorStore does the same for a full disk, a quota or too many open files.
     if type(error) is ValueError and text.startswith("resource_exhausted: "):
-        return True
+        code = _OS_ERROR_CODE.search(text)
+        return code is None or int(code[1]) == errno.ENOMEM
     is_from_jax = any(base.__name__ in _JAX_ERRORS for base in type(error).__mro__)
     return is_from_jax and any(message in text for message in _MEMORY_MESSAGES)
 

@@ -140,7 +140,8 @@ class Program:
         if isinstance(key, int | np.integer):
             raise TypeError(f"expected a key, not a seed: pass `jax.random.key({key})`")
         executables = self.executables
-        arrays = executables.init(take_from_user_mesh(key))
+        # A failed allocation raises here. NumPy would wait for such an array forever.
+        arrays = jax.block_until_ready(executables.init(take_from_user_mesh(key)))
         averager = executables.average
         arrays = arrays._replace(
             optimizer=replace_numbers(arrays.optimizer, self.numbers)

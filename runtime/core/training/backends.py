@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 import jax
 import jax.numpy as jnp
 import numpy as np
+import psutil
 
 from diamond.compiler.passes.trace_task import (
     assign_dim_names,
@@ -22,6 +23,7 @@ from diamond.compiler.passes.trace_task import (
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.step_bytes import make_byte_counter
 from diamond.compiler.program.consolidation import Reduction
+from diamond.compiler.program.footprints import count_shard_bytes
 from diamond.compiler.program.placements import choose_placement
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.bound_exchanges import BoundExchange, bind_exchanges
@@ -29,6 +31,7 @@ from diamond.compiler.step.frozen import find_frozen_tensors
 from diamond.compiler.step.offload.turns import DEVICE, move
 from diamond.compiler.step.state import State
 from diamond.compiler.step.varied_state import replace_numbers
+from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary.evaluation import REPLICA_DISTANCE
 from diamond.dsl.vocabulary.queries.roles import find_site_axis, replicas_agree_after
@@ -36,6 +39,7 @@ from diamond.dsl.vocabulary.queries.traits import is_choco
 from diamond.runtime.base.processes import ALONE, Peers
 from diamond.runtime.base.processes.arrays import gather_to_host
 from diamond.runtime.base.storage.run_layout import PADDED, RunDirectory
+from diamond.runtime.base.system.memory import find_host_memory
 from diamond.runtime.core.checkpoints.compatibility import is_resharded
 from diamond.runtime.core.checkpoints.identity import Meta
 from diamond.runtime.core.checkpoints.stacks import LAYER_DIMS_KEY
@@ -85,6 +89,18 @@ class MeshEngine(Backend):
         self.rows, self.frozen_tensors = program.rows, find_frozen_tensors(program.plan)
         self.padding = program.executables.padding
         self.devices = list(program.mesh.devices.flat)
+
+    def init(self, key: jax.Array) -> Any:
+        # Linux grants more memory than it has, and later kills the process unannounced.
+        own = self.core.mesh.local_devices
+        if own[0].platform == "cpu":
+            needed = len(own) * count_shard_bytes(self.core.executables.arrays)
+            if needed > (memory := find_host_memory() + psutil.swap_memory().total):
+                raise MemoryError(
+                    f"the state needs {format_bytes(needed)}, but this host has "
+                    f"{format_bytes(memory)}"
+                )
+        return self.core.init(key)
 
     def prepare(self, batch: Batch) -> Any:
         # If embedding tables are sharded by rows, devices send each other the rows that
