@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from diamond.runtime.base.system.stop_signals import ECHO_SECONDS
 from diamond.runtime.core.checkpoints import CheckpointStore
 from tests.runtime.fakes import Drift, final_params
 
@@ -87,6 +88,7 @@ def test_a_second_signal_leaves_at_once(tmp_path):
     wait_for(lambda: (tmp_path / "run" / "metrics.jsonl").exists())
     process.send_signal(signal.SIGINT)
     read_until(process, "SIGINT: stopping after this step")
+    time.sleep(ECHO_SECONDS)  # An earlier signal would count as the same one.
     process.send_signal(signal.SIGINT)
     assert process.wait(timeout=30) == 130
 

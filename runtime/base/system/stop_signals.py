@@ -5,9 +5,11 @@ processes that train use `training/signals.py`, which also works while XLA compi
 """
 
 import contextlib
+import math
 import signal
 import sys
 import threading
+import time
 from collections.abc import Iterator, Sequence
 
 from diamond.runtime.failures import RunInterruptedError
@@ -15,6 +17,23 @@ from diamond.runtime.failures import RunInterruptedError
 # Sent by Ctrl-C, by job schedulers, and by a closing terminal, respectively. SIGUSR1 is
 # the one that `mpirun` passes on without killing the processes a moment later.
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
+# One request to stop can arrive several times, as `timeout` signals both a process and
+# its group. A person who means a second one presses Ctrl-C again later than this.
+ECHO_SECONDS = 1.0
+
+
+class EchoFilter:
+    """Tells a new request to stop from further signals of the same request."""
+
+    def __init__(self) -> None:
+        self._echo_end = -math.inf
+
+    def is_new(self) -> bool:
+        """Returns whether a signal that arrives now is a request of its own."""
+        if (now := time.monotonic()) < self._echo_end:
+            return False
+        self._echo_end = now + ECHO_SECONDS
+        return True
 
 
 def list_stop_signals() -> list[signal.Signals]:
@@ -37,7 +56,7 @@ def record_stop_signals() -> Iterator[Sequence[int]]:
     """Records the stop signals instead of letting them end the process.
 
     Yields:
-        The numbers of the signals received so far. It grows as more arrive.
+        The numbers of the signals so far, without echoes. It grows as more arrive.
 
     Example:
         >>> with record_stop_signals() as signals:
@@ -46,9 +65,15 @@ def record_stop_signals() -> Iterator[Sequence[int]]:
         True
     """
     received: list[int] = []
+    echoes = EchoFilter()
+
+    def record(number: int, frame: object) -> None:
+        if echoes.is_new():
+            received.append(number)
+
     with contextlib.ExitStack() as stack:
         for number in list_stop_signals():
-            previous_handler = signal.signal(number, lambda n, _: received.append(n))
+            previous_handler = signal.signal(number, record)
             stack.callback(signal.signal, number, previous_handler)
         yield received
 

@@ -20,7 +20,7 @@ from typing import Any
 
 from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.system import waits
-from diamond.runtime.base.system.stop_signals import list_stop_signals
+from diamond.runtime.base.system.stop_signals import EchoFilter, list_stop_signals
 from diamond.runtime.failures import RunInterruptedError
 
 
@@ -43,6 +43,7 @@ class SignalListener:
     def __init__(self, progress: Progress) -> None:
         self.signal_number: int | None = None
         self._progress = progress
+        self._echoes = EchoFilter()
         self._exits_on_first_signal = False
         self._previous_handlers: dict[int, Any] = {}
 
@@ -101,6 +102,8 @@ class SignalListener:
             self._on_signal(signum)
 
     def _on_signal(self, signum: int) -> None:
+        if not self._echoes.is_new():
+            return
         # No lock is needed. We write `signal_number` and then read the flag, while
         # `exit_immediately` does the reverse, so at least one side sees both writes.
         previous_signal, self.signal_number = self.signal_number, signum

@@ -5,6 +5,7 @@ import threading
 
 import pytest
 
+from diamond.runtime.base.system import stop_signals
 from diamond.runtime.failures import RunInterruptedError
 from diamond.runtime.federation.coordinator.serving import ReplicaServing
 from diamond.runtime.federation.network.stream import Stream
@@ -30,6 +31,7 @@ def test_ctrl_c_waits_neither_for_a_plan_nor_for_a_frozen_site(tmp_path, monkeyp
         signal.raise_signal(signal.SIGINT)
 
     hear, end, endings, is_frozen = Stream._hear, Stream.end, [], threading.Event()
+    monkeypatch.setattr(stop_signals, "ECHO_SECONDS", 0)
     monkeypatch.setattr(Stream, "_hear", hear_unless_frozen)
     monkeypatch.setattr(Stream, "end", note_ending)
     study = Consortium(tmp_path, write_scheme("", steps=4), monkeypatch)

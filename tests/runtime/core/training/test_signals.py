@@ -4,11 +4,13 @@ import os
 import signal
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 
 import diamond
 from diamond.runtime.base.console.progress import NoProgress
+from diamond.runtime.base.system import stop_signals
 from diamond.runtime.core.training.signals import SignalListener
 
 
@@ -19,10 +21,36 @@ def test_ctrl_c_with_nothing_to_save_is_raised_in_the_caller():
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_a_second_ctrl_c_is_raised_in_the_caller():
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    monkeypatch.setattr(
+        stop_signals, "time", SimpleNamespace(monotonic=lambda: clock.now)
+    )
+    return clock
+
+
+def test_a_launcher_counts_signals_within_a_second_as_one(clock):
+    with stop_signals.record_stop_signals() as signals:
+        for clock.now, number in (
+            (0, signal.SIGHUP),
+            (0.9, signal.SIGTERM),
+            (1.1, signal.SIGINT),
+        ):
+            signal.raise_signal(number)
+    assert signals == [signal.SIGHUP, signal.SIGINT]
+
+
+def test_a_second_ctrl_c_is_raised_in_the_caller_unless_it_is_an_echo(clock):
     with SignalListener(NoProgress()).listen() as stopper:
         signal.raise_signal(signal.SIGINT)
         assert stopper.signal_number == signal.SIGINT
+        clock.now = 0.9
+        try:
+            signal.raise_signal(signal.SIGINT)
+        except KeyboardInterrupt:
+            pytest.fail("the echo has cost the checkpoint")
+        clock.now = 1.1
         with pytest.raises(KeyboardInterrupt):
             signal.raise_signal(signal.SIGINT)
 
