@@ -18,6 +18,9 @@ from diamond.dsl.support import choose_replica_runner, list_objections
 from diamond.dsl.vocabulary import Coded, Scheme, list_phases
 from diamond.dsl.vocabulary.queries import members
 
+# A run without `train.checkpoint` saves by the clock, at this interval.
+DEFAULT_SAVE_SECONDS = 600.0
+
 
 def estimate_goodput(
     scheme: Scheme, step_seconds: float, engine: Engine = "mesh"
@@ -56,7 +59,7 @@ def can_run_as_actors(scheme: Scheme) -> bool:
 
 
 def count_steps_at_risk(scheme: Scheme, engine: Engine) -> int:
-    """Returns the steps between two states that survive a failure."""
+    """Returns the most steps between two states that survive a failure."""
     train = scheme.train
     if ENGINES[engine].fails_whole:
         return min(train.checkpoint or train.steps, train.steps)
@@ -73,6 +76,8 @@ def compute_goodput(scheme: Scheme, step_seconds: float, engine: Engine) -> floa
         return 1.0
     interval = count_steps_at_risk(scheme, engine) * step_seconds
     if ENGINES[engine].fails_whole:
+        if scheme.train.checkpoint is None:
+            interval = min(interval, max(DEFAULT_SAVE_SECONDS, step_seconds))
         num_hosts = scheme.mesh[0].size if scheme.mesh else 1
         return _find_share(num_hosts / failures.every, interval, failures.absence)
     # A restarted member waits for the next exchange, half a period on average.

@@ -202,7 +202,10 @@ def check_unreached_intervals(scheme: Scheme) -> Iterator[Finding]:
     train = scheme.train
     for name in ("evaluate", "checkpoint", "archive"):
         every = getattr(train, name)
-        effect = "" if name == "archive" else f" to {name} only at the end"
+        effect = {
+            "evaluate": " to evaluate only at the end",
+            "checkpoint": " to save by the clock",
+        }.get(name, "")
         # Hosted stages evaluate a pretrained model before step 1 only with `evaluate`.
         is_removable = name != "evaluate" or train.pretrained is None
         if every is not None and every > train.steps:

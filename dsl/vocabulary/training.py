@@ -165,9 +165,9 @@ class Train(Term):
         "steps between evaluations; by default, only at the end", default=None
     )
     checkpoint: int | None = _duration_arg(
-        "steps between checkpoints; by default, only at the end. The sites of `serve` "
-        "also save about once a minute. A run with `privacy` saves often enough to "
-        "survive a crash, or warns",
+        "steps between checkpoints; by default, a run saves about every ten minutes. "
+        "The sites of `serve` also save about once a minute. A run with `privacy` "
+        "saves often enough to survive a crash, or warns",
         default=None,
     )
     keep: Best | None = arg(

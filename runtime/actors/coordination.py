@@ -15,7 +15,8 @@ STARTUP_GRACE_SECONDS = 60.0
 LOST = "lost"
 TICK = "tick"
 STOP = "stop"
-NO_MEMBER = -1  # what the log stores as the member of a `TICK` or `STOP`
+SAVE = "save"
+NO_MEMBER = -1  # what the log stores as the member of a `TICK`, `STOP` or `SAVE`
 
 Replies = list[tuple[int, Message]]  # (recipient, message) pairs
 # Called as `log_event(name, **fields)`. See `journal` for the on-disk event names.
@@ -49,13 +50,16 @@ class Coordinator(Protocol):
     def stop(self) -> None:
         """Requests that the run save and end as soon as no work would be lost."""
 
+    def request_save(self) -> None:
+        """Requests a checkpoint at the next step that can have one."""
+
 
 class CoordinatorInput(NamedTuple):
     """A logged input of a coordinator. The field names are keys in `events.jsonl`.
 
     Attributes:
         now: Time in seconds on the transport's clock.
-        kind: A message kind, or one of `LOST`, `TICK` and `STOP`.
+        kind: A message kind, or one of `LOST`, `TICK`, `STOP` and `SAVE`.
         member: Id of the sender or of the lost member, if any.
         num_bytes: Total size of the message's arrays.
     """
@@ -74,8 +78,11 @@ def deliver_input(
 ) -> None:
     """Passes one input to the coordinator and sends the resulting replies.
 
-    `message` is None for `LOST`, `TICK` and `STOP`.
+    `message` is None for `LOST`, `TICK`, `STOP` and `SAVE`.
     """
+    if event.kind == SAVE:
+        coordinator.request_save()
+        return
     if event.kind == STOP:
         coordinator.stop()
     if message is not None:

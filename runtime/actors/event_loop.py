@@ -9,12 +9,14 @@ Every input that decides something is logged, so `replay` can reproduce a run ex
 
 import heapq
 import itertools
+import math
 from collections.abc import Callable
 
 from diamond.runtime.actors import protocol
 from diamond.runtime.actors.coordination import (
     LOST,
     NO_MEMBER,
+    SAVE,
     STOP,
     TICK,
     Coordinator,
@@ -43,6 +45,7 @@ def run_event_loop(
     *,
     should_stop: Callable[[], bool] = lambda: False,
     max_restarts: int = 3,
+    save_seconds: float | None = None,
 ) -> None:
     """Starts members and serves them until one reports the end of the run.
 
@@ -54,6 +57,7 @@ def run_event_loop(
         should_stop: Polled on every iteration. Return true to save and stop, or raise
             to abort immediately.
         max_restarts: How many times all members may be lost without any progress.
+        save_seconds: The interval of checkpoints by the clock, or None for none.
 
     Raises:
         ChildExitError: If a member reports an error during training, or during startup
@@ -73,11 +77,16 @@ def run_event_loop(
 
     pool = _MemberPool(transport, num_members, max_restarts, coordinator.step)
     is_stopping = False
+    interval = save_seconds or math.inf
+    save_at = transport.now() + interval
     while True:
         pool.start_due_members()
         if should_stop() and not is_stopping:
             is_stopping = True
             dispatch(STOP)
+        if transport.now() >= save_at:
+            save_at = transport.now() + interval
+            dispatch(SAVE)
 
         timeout = min(coordinator.deadline - transport.now(), POLL_SECONDS)
         member, content = transport.receive(timeout) or (NO_MEMBER, None)

@@ -164,6 +164,7 @@ def launch_islands(
             log_event,
             should_stop=lambda: _should_stop(signals, journal),
             max_restarts=max_restarts,
+            save_seconds=controller.schedule.save_seconds,
         )
     if signals and journal.saved_step < journal.num_steps:
         raise RunInterruptedError(

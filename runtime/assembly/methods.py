@@ -66,19 +66,24 @@ def name_user_sums(scheme: Scheme, algorithm: Any) -> Scheme:
     return replace(scheme, model=entry.term())
 
 
-def choose_default_checkpoint(session: Session, has_policy: bool) -> int | None:
+def may_save_unasked(scheme: Scheme, has_policy: bool) -> bool:
+    """Returns whether a run may save at steps that its scheme does not declare.
+
+    A checkpoint shows a site's parameters to the others, and the checks of a policy
+    cover only the declared ones. `has_policy` says whether any process has a policy.
+    """
+    return not (has_policy and find_inter_site_axis(scheme))
+
+
+def choose_default_checkpoint(scheme: Scheme, has_policy: bool) -> int | None:
     """Returns the steps between checkpoints of a private run that sets none, or None.
 
-    Such a run would otherwise save only at its end. After a crash it would start anew,
-    with too little of its privacy budget left to finish. All processes must call this
-    together.
+    Saving by the clock is not enough for such a run. A crash could cost it more steps
+    than its privacy budget has to spare.
     """
-    scheme = session.scheme
     if scheme.train.privacy is None or scheme.train.checkpoint is not None:
         return None
-    # A checkpoint shows a site's parameters to the others, and the checks of a policy
-    # cover only the checkpoints that the scheme declares.
-    if find_inter_site_axis(scheme) and any(session.peers.all_gather(has_policy)):
+    if not may_save_unasked(scheme, has_policy):
         return None
     from diamond.runtime.extensions.privacy.spare_steps import choose_checkpoint
 

@@ -22,7 +22,11 @@ from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
 from diamond.runtime.assembly.disclosures import list_disclosures
-from diamond.runtime.assembly.methods import choose_default_checkpoint, open_batches
+from diamond.runtime.assembly.methods import (
+    choose_default_checkpoint,
+    may_save_unasked,
+    open_batches,
+)
 from diamond.runtime.assembly.overview import has_virtual_devices
 from diamond.runtime.assembly.preflight import check_sites, preflight, try_evaluation
 from diamond.runtime.assembly.pretrained import pin_pretrained
@@ -139,9 +143,14 @@ def run_session(
     if shows_start:
         wishes = peers.all_gather([isinstance(progress, NoProgress), bool(policies)])
         shows_start = not wishes[0][0] and not any(limited for _, limited in wishes)
-    checkpoint = choose_default_checkpoint(session, bool(policies))
+    # All processes evaluate and save together, so one site's policy holds for them all.
+    has_policy = any(peers.all_gather(bool(policies)))
+    checkpoint = choose_default_checkpoint(scheme, has_policy)
+    schedule = make_schedule(scheme.train)
+    if not may_save_unasked(scheme, has_policy):
+        schedule = replace(schedule, save_seconds=None)
     schedule = replace(
-        make_schedule(scheme.train),
+        schedule,
         checkpoint_every=checkpoint or scheme.train.checkpoint,
         limits=limits,
         min_loss_steps=min_loss_steps,
@@ -159,8 +168,6 @@ def run_session(
     )
     explain_memory = failures.explain_out_of_memory(lambda: session)
     steps, stop = scheme.train.steps, scheme.train.stop
-    # All processes evaluate together, so one site's policy holds for them all.
-    has_policy = any(peers.all_gather(bool(policies)))
     replica_metrics = choose_replica_metrics(session, has_policy=has_policy)
     with fail_together(peers):
         if scheme.train.privacy or any(x.ledger.parent == out for x in limits):

@@ -94,7 +94,17 @@ class Run(NamedTuple):
         assert self.select("measured")[-1]["metrics"] == pytest.approx(metrics)
 
 
-def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **fates):
+def simulate(
+    text,
+    folder,
+    *,
+    seed=0,
+    spares=0,
+    min_members=1,
+    stop_at=None,
+    save_seconds=None,
+    **fates,
+):
     """Trains a scheme; `delays` and `kill_at` are those of `MortalThreads`."""
     session, train = compile_scheme(text)
     job, events = (
@@ -115,6 +125,7 @@ def simulate(text, folder, *, seed=0, spares=0, min_members=1, stop_at=None, **f
             session.scheme.mesh[0].size + spares,
             log_event,
             should_stop=lambda: stop_at is not None and transport.now() > stop_at,
+            save_seconds=save_seconds,
         )
     run = Run(job, train, events)
     # Each kill has happened, and nobody has ended in another way.

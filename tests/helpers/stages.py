@@ -152,7 +152,16 @@ def assert_same_bits(run, other):
 
 
 def simulate(
-    text, root, run_dir, *, seed=0, spares=0, stop_at=None, model=None, **fates
+    text,
+    root,
+    run_dir,
+    *,
+    seed=0,
+    spares=0,
+    stop_at=None,
+    save_seconds=None,
+    model=None,
+    **fates,
 ):
     """Trains a scheme; `delays` and `kill_at` are those of `MortalThreads`."""
     template, programs = compile_stages(text, root, model)
@@ -172,5 +181,6 @@ def simulate(
             job.hosted.num_hosts + spares,
             log_event,
             should_stop=lambda: stop_at is not None and transport.now() > stop_at,
+            save_seconds=save_seconds,
         )
     return Run(job, root, events, transport.now())

@@ -108,7 +108,9 @@ def describe_interruptions(scheme: Scheme) -> str:
     if scheme.device is None:
         lines.append("the step time is unknown without `hardware.device`")
     if scheme.train.checkpoint is None:
-        lines.append("without `train.checkpoint`, a mesh restarts from step 0")
+        lines.append(
+            "without `train.checkpoint`, a mesh loses at most about ten minutes"
+        )
     if "islands" in by_engine:
         lines.append("a hung host blocks for --heartbeat, or for a quorum's `grace`")
     else:

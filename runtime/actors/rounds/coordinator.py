@@ -185,6 +185,10 @@ class RoundCoordinator:
                 self._log_event("late", place=self._roster[member], step=self.step)
         return self._shrink_group([m for m in self._group if m in self._arrived], now)
 
+    def request_save(self) -> None:
+        """Saves at the next step that can have a checkpoint."""
+        self._decisions.controller.request_save()
+
     def stop(self) -> None:
         """Saves and ends the run after the current round."""
         self._is_stopping = True

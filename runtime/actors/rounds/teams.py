@@ -106,6 +106,10 @@ class Teams:
         # Breaking this team up leads here again, for the next one.
         return [(first, protocol.Rollback()), *self._break_up(first, now)]
 
+    def request_save(self) -> None:
+        """Saves at the next step that can have a checkpoint."""
+        self._rounds.request_save()
+
     def stop(self) -> None:
         """Saves and ends the run after the current round, which stages cut short."""
         self._is_stopping = True

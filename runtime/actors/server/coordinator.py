@@ -150,6 +150,10 @@ class ServerCoordinator:
         self._advance_model()
         return self._assign_work()
 
+    def request_save(self) -> None:
+        """Saves at the next step that can have a checkpoint."""
+        self._decisions.controller.request_save()
+
     def stop(self) -> None:
         """Ends the run at the earliest step at which it can be saved."""
         self._is_stopping = True

@@ -203,8 +203,7 @@ def launch(**values: Any) -> None:
     Each process does the work of `diamondc run` on an equal part of the mesh, outermost
     axes first, like a separate host. If one exits, hangs or misses its heartbeat, all
     restart from the last checkpoint, and crash.json in the run directory has the cause.
-    Set `train.checkpoint`, or they restart from step 0. Ctrl-C saves and stops, as with
-    `run`.
+    Ctrl-C saves and stops, as with `run`.
 
     With `--engine actors`, only the lost process is replaced. If the processes are
     replicas, the others train on meanwhile. If --hosts counts the stages of a pipeline,
@@ -328,12 +327,6 @@ def _launch_mesh(
     )
     # The supervisor normally takes care of these, but a scheduled job runs without it.
     arguments += args.to_arguments("--interface", "--heartbeat", "--patience")
-    # A private run chooses an interval itself, or names the one that it needs.
-    if scheme.train.checkpoint is None and not scheme.train.privacy:
-        print_note(
-            "without train.checkpoint, a job that crashes restarts from step 0: set it "
-            "in the scheme, or add --set train.checkpoint=500"
-        )
     job = SchedulerJob(scheme.name, tuple(arguments), max_hosts, devices_per_host)
     job = replace(job, needs_shared_disk=find_run_storage(run_dir).is_shared)
     click.echo(TEMPLATES[args.scheduler](job), nl=False)

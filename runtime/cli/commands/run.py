@@ -112,10 +112,11 @@ def run(
     FILE is a scheme, or a folder with one scheme; by default, the current folder. The
     run first says what it trains, on which devices, and what it only simulates.
 
-    The state is saved at the end, and at the interval `train.checkpoint`. The same
-    command continues from the last checkpoint, bit for bit on equally many CPU cores.
-    Ctrl-C, SIGTERM, SIGHUP (a closed terminal) and SIGUSR1 save and stop, with an exit
-    code of 128 plus the signal's number. A second signal exits immediately.
+    The state is saved at the end, and every ten minutes or `train.checkpoint` steps.
+    The same command continues from the last checkpoint, bit for bit on equally many CPU
+    cores. Ctrl-C, SIGTERM, SIGHUP (a closed terminal) and SIGUSR1 save and stop, with
+    an exit code of 128 plus the signal's number. Another signal exits immediately,
+    unless it follows within a second.
 
     Several processes train one scheme if each has --coordinator, --num-processes and
     --process-id, or if a scheduler has started them. They share the run directory, and

@@ -67,6 +67,8 @@ class RunController:
         self.skipped = skipped or SkippedBatches()
         # `stop_reason` counts this anew if it is None.
         self._plateau: Plateau | None = None
+        self._highest_asked_step = 0
+        self._requested_steps: list[int] = []
 
     @property
     def uses_evaluations(self) -> bool:
@@ -93,11 +95,25 @@ class RunController:
 
     def find_due(self, before: int, after: int) -> DueWork:
         """Returns what is due once the run has advanced from `before` to `after`."""
+        self._highest_asked_step = max(self._highest_asked_step, after)
         return DueWork(
             evaluates=crosses_multiple(before, after, self.schedule.evaluate_every),
             saves=crosses_multiple(before, after, self.schedule.checkpoint_every)
-            or crosses_multiple(before, after, self.schedule.archive_every),
+            or crosses_multiple(before, after, self.schedule.archive_every)
+            or any(before < step <= after for step in self._requested_steps),
         )
+
+    def request_save(self) -> None:
+        """Makes a save due at the first step about which `find_due` has said nothing.
+
+        A coordinator asks about a step several times, first to prepare its members, and
+        must always get the same answer.
+        """
+        # The former request may still lie in a round that is under way.
+        self._requested_steps = [
+            *self._requested_steps[-1:],
+            self._highest_asked_step + 1,
+        ]
 
     def lacks_evaluation(self, step: int) -> bool:
         """Returns whether an evaluation that is due at `step` has yet to be made."""

@@ -52,6 +52,7 @@ from diamond.runtime.core.training.profiler import Profiler
 from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.core.training.saving.restorer import Restorer
 from diamond.runtime.core.training.saving.run_store import RunStore
+from diamond.runtime.core.training.saving.save_clock import SaveClock
 from diamond.runtime.core.training.schedule import TrainingSchedule, crosses_multiple
 from diamond.runtime.core.training.signals import SignalListener
 from diamond.runtime.core.training.skipped_batches import (
@@ -113,6 +114,7 @@ def train(
                 if quota_error := schedule.reserve_bytes(step):
                     raise RunError(quota_error)
         consensus = stack.enter_context(peers.open_stop_consensus(step))
+        save_clock = stack.enter_context(SaveClock(schedule.save_seconds, peers, step))
         log: MetricsLog | NullMetricsLog = NullMetricsLog()
         with fail_together(peers):
             if peers.rank == 0:
@@ -158,6 +160,7 @@ def train(
             progress=progress,
             peers=peers,
             signals=signals,
+            save_clock=save_clock,
             stop_requests=StopRequests(
                 schedule, signals, consensus, restorer.skipped, peers.num_processes
             ),
@@ -182,6 +185,7 @@ class _Loop:
     progress: Progress
     peers: Peers
     signals: SignalListener
+    save_clock: SaveClock
     stop_requests: StopRequests
     controller: RunController
     check_until: int = 0  # Up to this step, the state is checked after every step.
@@ -288,7 +292,9 @@ class _Loop:
                         if self._should_stop_early():
                             final_evaluation = evaluation
                             break
-                    if due.saves and step < end:
+                    steps_taken = step + self.restorer.skipped.num_discarded_steps
+                    is_timed = self.save_clock.is_due(steps_taken)
+                    if (due.saves or is_timed) and step < end:
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)
             self._save_and_wait(state)
@@ -396,7 +402,7 @@ class _Loop:
         self.loss_tracker.flush()
         step = int(state.step)
         if step != self.store.latest_step:
-            with self.loss_tracker.stopwatch.paused():
+            with self.loss_tracker.stopwatch.paused(), self.save_clock.time_save():
                 self.store.check_frozen(state, step)
                 meta = self.restorer.make_meta(step) | self.engine.describe_state(state)
                 # A branch does not archive its first state, which another run has.

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
+from diamond.compiler.cost.goodput import DEFAULT_SAVE_SECONDS
 from diamond.dsl.vocabulary import Train
 from diamond.dsl.vocabulary.evaluation import Best, Patience
 
@@ -29,7 +30,8 @@ class TrainingSchedule:
     Attributes:
         total_steps: Number of steps, including any taken before resuming.
         evaluate_every: Steps between evaluations, or None for only the final one.
-        checkpoint_every: Steps between checkpoints, or None for only the final one.
+        checkpoint_every: Steps between checkpoints, or None.
+        save_seconds: Least seconds between checkpoints by the clock, or None for none.
         log_every: Steps between fetching and logging the training loss.
         non_finite: Response to a NaN or infinity. `"stop"` raises an error. `"skip"`
             restores the latest checkpoint and omits the last two batches, and
@@ -55,6 +57,7 @@ class TrainingSchedule:
     total_steps: int
     evaluate_every: int | None = None
     checkpoint_every: int | None = None
+    save_seconds: float | None = None
     log_every: int = 10
     non_finite: str = "stop"
     keep: Best | None = None
@@ -86,6 +89,7 @@ def make_schedule(options: Train) -> TrainingSchedule:
         total_steps=options.steps,
         evaluate_every=options.evaluate,
         checkpoint_every=options.checkpoint,
+        save_seconds=None if options.checkpoint else DEFAULT_SAVE_SECONDS,
         archive_every=options.archive,
         non_finite=options.non_finite,
         keep=options.keep,

@@ -79,10 +79,14 @@ def test_a_coded_group_needs_one_of_its_islands() -> None:
 @pytest.mark.parametrize(
     "mesh", ["", "mesh { host = 2 }; parallelism { zero over host }"]
 )
-def test_one_copy_without_checkpoints_gets_nowhere(mesh) -> None:
-    text = f"hardware {{ interruptions = hosts(every = 1 s, absence = 0 s) }}\n{mesh}"
-    [cost] = estimate_interruptions(load_text(text)[0]).values()
-    assert (cost.steps_lost, cost.useful_time[10]) == (500, 0)
+def test_one_copy_without_checkpoints_saves_every_ten_minutes(mesh) -> None:
+    def estimate(train):
+        failures = "hardware { interruptions = hosts(every = 1 h, absence = 0 s) }"
+        text = f"{failures}\n{mesh}\ntrain {{ {train} }}"
+        [cost] = estimate_interruptions(load_text(text)[0]).values()
+        return cost.useful_time[10]
+
+    assert estimate("") == estimate("checkpoint = 60") > estimate("checkpoint = 61")
 
 
 @pytest.mark.parametrize("text", [TEXT, "train { steps = 5 }"], ids=["set", "added"])

@@ -219,6 +219,16 @@ def test_a_stop_by_signal_adds_no_evaluation_to_the_patience(clauses, tmp_path):
     assert run.select("measured") == []
 
 
+@pytest.mark.fast_cases("consistency = synchronous")
+@pytest.mark.parametrize("clauses", [ROUNDS, SERVER, "consistency = local(every = 3)"])
+def test_a_save_by_the_clock_changes_nothing_and_is_replayed(clauses, tmp_path):
+    run = simulate(write(clauses), tmp_path, save_seconds=0.7)
+    steps = [event["step"] for event in run.select("saved")]
+    assert len(steps) > 1 and steps == sorted(set(steps))
+    run.assert_replayed()
+    run.assert_equal_to_mesh()
+
+
 def test_json_has_the_same_keys_with_and_without_members(capsys, tmp_path):
     result = TrainingResult(4, 0.5, {}, None, tmp_path)
     outputs = []

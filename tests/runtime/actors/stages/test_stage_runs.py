@@ -114,6 +114,9 @@ def test_a_stopped_run_resumes_with_the_same_bits(tmp_path):
     assert 0 < saved["step"] < 6
     second = simulate(text, tmp_path, tmp_path / "run")
     assert_same_bits(second._replace(events=first.events + second.events), whole)
+    timed = simulate(text, tmp_path, tmp_path / "timed", save_seconds=whole.seconds / 3)
+    assert len({event["step"] for event in timed.select("saved")}) > 1
+    assert_same_bits(timed, whole)
 
 
 def test_a_batch_with_a_loss_that_is_not_finite_is_skipped(tmp_path, monkeypatch):

@@ -8,7 +8,6 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -19,7 +18,6 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy, Private
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.methods import choose_default_checkpoint
-from diamond.runtime.base.processes import ALONE
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
@@ -437,5 +435,4 @@ def test_the_default_checkpoint_yields_to_scheme_and_policy(
 ):
     layout = f"mesh {{ site = {sites} }}\nreplicas over site {{ }}"
     scheme, _ = load_text(write_private(layout, train=train))
-    session = SimpleNamespace(scheme=scheme, peers=ALONE)
-    assert choose_default_checkpoint(session, has_policy) == expected
+    assert choose_default_checkpoint(scheme, has_policy) == expected
