@@ -59,7 +59,7 @@ from diamond.runtime.core.data.python.user_datasets import restore_tree
 from diamond.runtime.core.data.sites.clients import follow_rounds, make_clients
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.data.sites.encodings import has_scans
-from diamond.runtime.core.data.sites.partition import split_batch
+from diamond.runtime.core.data.sites.partition import MAX_UNCHECKED_CLIENTS, split_batch
 from diamond.runtime.core.data.sites.summaries import (
     coalesce,
     combine_local_sites,
@@ -117,6 +117,7 @@ def open_scheme_data(
     local_sites = list_local_sites(rank, num_processes, num_sites)
     opener = _make_opener(scheme, root, log, policies, rules, descriptions)
     if opener.options.partition == Files():
+        _check_last_client(config, local_sites, root)
         return _place(opener.open_sites(local_sites, gather_results), scheme, rules)
     if not isinstance(config, Table) or config.key is None:
         return _place(opener.open_whole(local_sites), scheme, rules)
@@ -195,12 +196,25 @@ def open_present_sites(
     if config is None or not isinstance(get_partition(scheme), Files):
         return None
     sites = range(count_data_holders(scheme))
+    _check_last_client(config, sites, root)
     present = [site for site in sites if _has_files(config, site, root)]
     absent = tuple(site for site in sites if site not in present)
     if not present or not absent:
         return None
     opener = _make_opener(scheme, root, log, policies)
     return _place(opener.open_sites(present, gather_locally, absent), scheme, CURRENT)
+
+
+def _check_last_client(config: Data, clients: range, root: Path) -> None:
+    """Refuses more clients than files, before anything is set up for each of them."""
+    # A plugin's settings need not be the names of files.
+    if len(clients) <= MAX_UNCHECKED_CLIENTS or isinstance(config, PluginData):
+        return
+    if not _has_files(config, clients[-1], root):
+        raise DataError(
+            f"client {clients[-1]} has no files in {root.absolute()}: set `clients` to "
+            "the number of those that have files"
+        )
 
 
 def _has_files(config: Data, site: int, root: Path) -> bool:

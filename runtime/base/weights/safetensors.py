@@ -28,7 +28,10 @@ from diamond.runtime.failures import DataError, as_data_error, format_reason
 Tensors = dict[str, NDArray[Any]]
 SUFFIX = ".safetensors"
 LENGTH_BYTES = 8  # width of the header length at the start of a file
-MAX_HEADER_BYTES = 100 * 2**20  # bounds the JSON parsed from an untrusted file
+# A header of this size lists over 100,000 tensors. Parsing JSON can take 30 times its
+# size in memory, so the format's own limit of 100 MB is too high for an untrusted file.
+MAX_HEADER_BYTES = 16 * 2**20
+MAX_DIMS = 64  # as in NumPy
 SLAB_VALUES = 2**18  # about this many are converted and written at once
 METADATA_KEY = "__metadata__"
 # Valid JSON with the wrong structure raises one of the last three.
@@ -130,10 +133,24 @@ def locate_tensor(tensor: NDArray[Any]) -> Extent:
 
 def read_metadata(path: Path) -> dict[str, str]:
     """Returns the strings in a file's header, or raises one of `READ_ERRORS`."""
-    with path.open("rb") as file:
-        header_bytes = int.from_bytes(file.read(LENGTH_BYTES), "little")
-        header = parse_json(file.read(min(header_bytes, MAX_HEADER_BYTES)))
+    header, _ = _read_header(np.memmap(path, np.uint8, mode="r"))
     return dict(header.get(METADATA_KEY, {}))
+
+
+def _read_header(data: NDArray[np.uint8]) -> tuple[dict[str, Any], int]:
+    """Returns the header among a file's bytes, and the offset at which it ends."""
+    header_bytes = int.from_bytes(data[:LENGTH_BYTES].tobytes(), "little")
+    end = LENGTH_BYTES + header_bytes
+    if data[:4].tobytes() == b"GGUF":
+        raise ValueError("it is in GGUF, so download the original weights instead")
+    if end > len(data):
+        raise ValueError("header is longer than the file")
+    if header_bytes > MAX_HEADER_BYTES:
+        raise ValueError(f"header exceeds the limit of {MAX_HEADER_BYTES:,} bytes")
+    text = data[LENGTH_BYTES:end].tobytes()
+    if not text.lstrip().startswith(b"{"):
+        raise ValueError("header is not a JSON object")
+    return parse_json(text), end
 
 
 def _read_file(path: Path) -> Tensors:
@@ -141,15 +158,7 @@ def _read_file(path: Path) -> Tensors:
         data = np.memmap(path, np.uint8, mode="r")
         # NumPy resolves links, which in Hugging Face's cache lead to nameless blobs.
         data.filename = str(path)  # type: ignore[misc]
-        header_bytes = int.from_bytes(data[:LENGTH_BYTES].tobytes(), "little")
-        body_start = LENGTH_BYTES + header_bytes
-        if data[:4].tobytes() == b"GGUF":
-            raise ValueError("it is in GGUF, so download the original weights instead")
-        if body_start > len(data):
-            raise ValueError("header is longer than the file")
-        if header_bytes > MAX_HEADER_BYTES:
-            raise ValueError(f"header exceeds the limit of {MAX_HEADER_BYTES:,} bytes")
-        header = parse_json(data[LENGTH_BYTES:body_start].tobytes())
+        header, body_start = _read_header(data)
         header.pop(METADATA_KEY, None)
         body = data[body_start:]
         return {name: _view_tensor(body, name, x) for name, x in header.items()}
@@ -160,13 +169,24 @@ def _read_file(path: Path) -> Tensors:
         raise DataError(f"{path} is not a valid safetensors file: {reason}") from error
 
 
-def _view_tensor(body: NDArray[Any], name: str, entry: dict[str, Any]) -> NDArray[Any]:
+def _view_tensor(body: NDArray[Any], name: str, entry: Any) -> NDArray[Any]:
     """Validates a header entry and returns its tensor as a view of the file body."""
     name = f"`{ascii(name)[1:-1]:.200}`"
-    if entry["dtype"] not in DTYPES:
-        raise ValueError(f"{name} has type {entry['dtype']}, which is not supported")
-    dtype, shape = np.dtype(DTYPES[entry["dtype"]]), tuple(entry["shape"])
-    start, end = entry["data_offsets"]
+    match entry:
+        case {
+            "dtype": str(type_name),
+            "shape": list(shape),
+            "data_offsets": [int(start), int(end)],
+        } if len(shape) <= MAX_DIMS and all(type(size) is int for size in shape):
+            pass
+        case _:
+            raise ValueError(
+                f"{name} is not a JSON object with the `dtype`, `shape` and "
+                "`data_offsets` of a tensor"
+            )
+    if type_name not in DTYPES:
+        raise ValueError(f"{name} has type {type_name:.200}, which is not supported")
+    dtype = np.dtype(DTYPES[type_name])
     if not 0 <= start <= end <= len(body):
         raise ValueError(f"{name} is out of bounds; the file may be truncated")
     if end - start != math.prod(shape) * dtype.itemsize:

@@ -56,6 +56,9 @@ from diamond.runtime.failures import DataError
 Fractions = NDArray[np.float64]
 # Dirichlet fractions are resampled until every site can fill its slice of a batch.
 MAX_ATTEMPTS = 1000
+# A client without examples is never drawn, but takes time and memory to set up. Beyond
+# this many, the clients may therefore not outnumber the training examples.
+MAX_UNCHECKED_CLIENTS = 100_000
 
 
 def to_rows(data: Dataset) -> ArrayDataset:
@@ -92,7 +95,8 @@ def partition_dataset(
 
     Raises:
         DataError: If the rule needs class labels and there are none, the batch size is
-            not divisible by `num_sites`, or a site cannot fill its slice.
+            not divisible by `num_sites`, a site cannot fill its slice, or there are far
+            too many clients.
 
     Example:
         >>> from diamond.dsl.vocabulary import Digits
@@ -101,6 +105,13 @@ def partition_dataset(
         >>> [len(site.by_class) for site in data.counts]
         [3, 3, 3, 3]
     """
+    num_examples = len(data.train_rows)
+    if num_drawn and num_sites > max(num_examples, MAX_UNCHECKED_CLIENTS):
+        raise DataError(
+            f"{num_sites:,} clients are too many for "
+            f"{format_count(num_examples, 'training example')}: set `clients` to at "
+            f"most {num_examples}"
+        )
     site_batch_size = split_batch(data.batch_size, num_drawn or num_sites)
     class_of_row = read_classes(data)
     num_rows = 1 + max(data.train_rows.max(), data.held_out_rows.max(initial=0))

@@ -8,7 +8,6 @@ instead, and the one that gives the best header wins.
 import codecs
 import contextlib
 import csv
-import io
 import itertools
 import re
 import unicodedata
@@ -30,7 +29,13 @@ SEPARATORS = ",;\t|"
 # has commas.
 UNSPLIT = "\x1f"
 CHUNK_BYTES = 2**20
+MAX_ROW_BYTES = 64 * 2**20
+# A spreadsheet has at most 16,384 columns, and a table of all human genes about 60,000.
+MAX_COLUMNS = 2**16
+MAX_SNIFFED_LINES = 1000
 MAX_SNIFFED_ROWS = 100
+# A line is split no further than this. That leaves room for separators within quotes.
+MAX_SNIFFED_SEPARATORS = 16 * MAX_COLUMNS
 # This pattern finds bytes that speak against Windows-1252, in which accented letters
 # mostly stand alone. It matches three non-ASCII bytes in a row, which suggest another
 # script, a pair of bytes that is typical of UTF-8, and the five bytes that Windows-1252
@@ -112,8 +117,41 @@ class Record(NamedTuple):
     cells: list[str]
 
 
+def check_width(path: Path, num_columns: int) -> None:
+    """Raises `DataError` if a file has more than `MAX_COLUMNS` columns."""
+    if num_columns > MAX_COLUMNS:
+        raise DataError(
+            f"{path} has more than {MAX_COLUMNS:,} columns: keep only those that you "
+            "need, or save the numbers as arrays for `data arrays`"
+        )
+
+
 def read_text(path: Path, encoding: str = "utf-8") -> Iterator[bytes]:
-    """Yields a file in chunks, decompressed, and recoded unless it is UTF-8."""
+    """Yields a file in chunks, decompressed, and recoded unless it is UTF-8.
+
+    Raises:
+        DataError: For a wrong encoding, or a line of more than `MAX_ROW_BYTES`.
+    """
+    line_bytes = 0  # This is the length so far of the line in which a chunk begins.
+    for index, chunk in enumerate(_read_chunks(path, encoding)):
+        # A chunk is far shorter than the limit, so the lines within it need no check.
+        ends = [end for end in map(chunk.find, b"\r\n") if end >= 0]
+        line_bytes += min(ends, default=len(chunk))
+        if line_bytes > MAX_ROW_BYTES:
+            # Lines are counted only now, since that would slow down every other file.
+            earlier = itertools.islice(_read_chunks(path, encoding), index)
+            line = 1 + sum(x.count(b"\n") or x.count(b"\r") for x in earlier)
+            raise DataError(
+                f"{path}, line {line:,}: a row is longer than "
+                f"{MAX_ROW_BYTES // 2**20} MiB: shorten it, and write each row on a "
+                "line of its own"
+            )
+        if ends:
+            line_bytes = len(chunk) - 1 - max(map(chunk.rfind, b"\r\n"))
+        yield chunk
+
+
+def _read_chunks(path: Path, encoding: str) -> Iterator[bytes]:
     decoder = codecs.getincrementaldecoder(encoding)()
     compression = COMPRESSIONS.get(path.suffix.lower())
     with path.open("rb") as raw, pa.input_stream(raw, compression) as file:
@@ -167,7 +205,7 @@ def detect_encoding(path: Path, fallback: str | None) -> str:
 
 def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
     """Returns the dialect of a CSV file, without columns if the file is blank."""
-    lines = list(itertools.islice(_read_lines(path, encoding), 1000))
+    lines = _read_first_lines(path, encoding)
     marked, lines = lines, [line.lstrip("\ufeff") for line in lines]
     names = set(map(fold_name, hints.names))
     # If the hints are not binding, the dialect is first detected without them, and the
@@ -215,6 +253,7 @@ def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:
         return num_names, len(header) > 1, fit, table[0].separator != ","
 
     dialect, (header, *body) = max(tables, key=rate)
+    check_width(path, len(header.cells))
     if hints.header == 0:
         columns = tuple(f"c{index + 1}" for index in range(len(header.cells)))
         start = len(marked[0].encode()) - len(lines[0].encode())
@@ -295,20 +334,42 @@ def _detect_quotes(text: str, separator: str) -> str:
 
 
 def _read_lines(path: Path, encoding: str) -> Iterator[str]:
-    rest = ""
-    for text in codecs.iterdecode(read_text(path, encoding), "utf-8", "replace"):
-        *lines, rest = io.StringIO(rest + text, newline="")
-        yield from lines
-    if rest:
-        yield rest
+    rest = bytearray()
+    for chunk in read_text(path, encoding):
+        rest += chunk
+        # Splitting at every chunk would take quadratic time for a long line.
+        if b"\n" in chunk or b"\r" in chunk:
+            *lines, rest = rest.splitlines(keepends=True)
+            yield from (line.decode(errors="replace") for line in lines)
+    yield from (x.decode(errors="replace") for x in rest.splitlines(keepends=True))
+
+
+def _read_first_lines(path: Path, encoding: str) -> list[str]:
+    """Returns the lines from which a dialect is detected, fewer if they are long."""
+    lines, size = [], 0
+    for line in itertools.islice(_read_lines(path, encoding), MAX_SNIFFED_LINES):
+        size += len(line)
+        if size > MAX_ROW_BYTES and lines[1:]:
+            break
+        lines.append(line)
+    return lines
 
 
 def _read_records(
     lines: Iterable[str], separator: str, quotes: str
 ) -> Iterator[Record]:
-    """Splits lines into cells, and yields the rows that are not blank."""
+    """Splits lines into cells, and yields the rows that are not blank.
+
+    A row with more than `MAX_COLUMNS` cells is the last one, and may be cut short.
+    """
+
+    def cut(line: str) -> str:
+        if line.count(separator) <= MAX_SNIFFED_SEPARATORS:
+            return line
+        return line[: -len(line.split(separator, MAX_SNIFFED_SEPARATORS)[-1])]
+
     reader = csv.reader(
-        lines,
+        map(cut, lines),
         delimiter=separator,
         skipinitialspace=separator != " ",
         quoting=csv.QUOTE_NONE if quotes == "none" else csv.QUOTE_MINIMAL,
@@ -321,6 +382,8 @@ def _read_records(
         for cells in reader:
             if any(map(str.strip, cells)):
                 yield Record(last_line + 1, reader.line_num, cells)
+            if len(cells) > MAX_COLUMNS:
+                return
             last_line = reader.line_num
 
 

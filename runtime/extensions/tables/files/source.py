@@ -39,6 +39,7 @@ from diamond.runtime.extensions.tables.files.dialect import (
     COMPRESSIONS,
     Dialect,
     Hints,
+    check_width,
     find_line,
 )
 from diamond.runtime.extensions.tables.files.follow_up import FollowUp
@@ -388,7 +389,9 @@ def open_blocks(
             )
         ]
 
-    opened = itertools.chain.from_iterable(map_in_threads(open_file, paths))
+    opened = [*itertools.chain.from_iterable(map_in_threads(open_file, paths))]
+    for file in opened:
+        check_width(file.path, len(file.reader.schema))
     files = (x._replace(rules=hints.rules, stamp=stamps[x.path]) for x in opened)
     return [
         RowBlock(file, position, num_rows, is_held_out)

@@ -28,8 +28,10 @@ from diamond.runtime.extensions.tables.files.cells import (
     may_contain,
 )
 from diamond.runtime.extensions.tables.files.dialect import (
+    MAX_ROW_BYTES,
     UNSPLIT,
     Dialect,
+    check_width,
     match_value,
     repeat,
 )
@@ -39,7 +41,10 @@ from diamond.runtime.extensions.tables.files.formats import (
 )
 from diamond.runtime.failures import DataError
 
-MAX_ROW_BYTES = 64 * 2**20
+# The keys of JSON are counted in this many bytes before a file is parsed.
+SNIFFED_JSON_BYTES = 4 * 2**20
+# This matches a string of JSON, which may be cut off, and any colon after it.
+JSON_STRING = re.compile(rb'("(?:[^"\\]++|\\.)*+"?)(\s*+:)?')
 # Lines are counted in slabs of this size, which fit the processor's cache.
 COUNTED_BYTES = 2**17
 # A spreadsheet often ends with a row of totals, which is not an example and is refused.
@@ -255,15 +260,24 @@ def split_cells(part: Part, numbers: Collection[str] = ()) -> pa.Table:
         if not uneven:
             raise
         row = uneven[0]
-        found = re.search(
-            b"(?<![^\r\n])%s(?![^\r\n])" % re.escape(row.text.encode()), data
-        )
         raise part._replace(data=data).make_error(
-            found.start() if found else 0,
+            _find_row(data, row.text.encode()),
             f"the row {shorten(row.text)!r} has "
             f"{format_count(row.actual_columns, 'value')}, but there are {len(names)} "
             "columns: fix or delete it, or set `separator`, `header` or `quotes`",
         ) from error
+
+
+def _find_row(data: bytes | bytearray, row: bytes) -> int:
+    """Returns the offset of the first whole lines that equal `row`, or -1."""
+    # A regular expression would take minutes to compile for a row of megabytes.
+    start = data.find(row)
+    while start >= 0:
+        end = start + len(row)
+        if not (data[start - 1 : start] + data[end : end + 1]).strip(b"\r\n"):
+            break
+        start = data.find(row, start + 1)
+    return start
 
 
 def _drop_rows(table: pa.Table, rows: Sequence[Sequence[str]]) -> pa.Table:
@@ -329,6 +343,11 @@ def check_totals(part: Part, table: pa.Table) -> None:
 
 def parse_json_lines(part: Part) -> pa.Table:
     """Parses one JSON object per line, or one array of objects."""
+    if part.first_line == 1:
+        # pyarrow makes a column of each key, with a cell for every row, and might run
+        # out of memory before the columns could be counted.
+        strings = JSON_STRING.findall(part.data, 0, SNIFFED_JSON_BYTES)
+        check_width(part.path, len({text for text, colon in strings if colon}))
     # The text is parsed as a single chunk, so that types are inferred from all rows.
     options = pyarrow.json.ReadOptions(use_threads=False, block_size=len(part.data) + 1)
     with contextlib.suppress(pa.ArrowInvalid):

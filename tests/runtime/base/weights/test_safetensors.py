@@ -7,6 +7,7 @@ import safetensors.numpy
 
 from diamond.runtime.base.weights.safetensors import (
     INDEX_FILE,
+    read_metadata,
     read_tensors,
     write_tensors,
 )
@@ -89,3 +90,33 @@ def test_an_oversized_header_is_not_called_truncated(tmp_path, monkeypatch) -> N
     monkeypatch.setattr("diamond.runtime.base.weights.safetensors.MAX_HEADER_BYTES", 16)
     with pytest.raises(DataError, match="header exceeds the limit of 16 bytes"):
         read_tensors(tmp_path / "a.safetensors")
+    with pytest.raises(ValueError, match="header exceeds the limit of 16 bytes"):
+        read_metadata(tmp_path / "a.safetensors")
+
+
+def write_header(path, header: bytes):
+    path.write_bytes(len(header).to_bytes(8, "little") + header + b"\0")
+    return path
+
+
+def test_a_header_may_have_16_mib(tmp_path) -> None:
+    path = tmp_path / "a.safetensors"
+    assert read_tensors(write_header(path, b"{}".ljust(2**24))) == {}
+    with pytest.raises(DataError, match="header exceeds the limit"):
+        read_tensors(write_header(path, b"{}".ljust(2**24 + 1)))
+
+
+@pytest.mark.parametrize(
+    ("header", "subject"),
+    [
+        (b"[1]", "header"),
+        (b"null", "header"),
+        (b'{"w": [1]}', "`w`"),
+        (b'{"w": {"dtype": "U8"}}', "`w`"),
+        (b'{"w": {"dtype": "U8", "shape": ["1"], "data_offsets": [0, 1]}}', "`w`"),
+        (b'{"w": {"dtype": "U8", "shape": [1], "data_offsets": 1}}', "`w`"),
+    ],
+)
+def test_a_header_of_another_type_is_explained(tmp_path, header, subject) -> None:
+    with pytest.raises(DataError, match=f"{subject} is not a JSON object"):
+        read_tensors(write_header(tmp_path / "a.safetensors", header))

@@ -7,7 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Arrays, Digits, Dirichlet, Even, Labels
+from diamond.runtime.assembly.data import open_present_sites, open_scheme_data
 from diamond.runtime.core.data import DataError
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.readers.arrays import open_arrays
@@ -118,3 +120,26 @@ def test_one_hot_classes_and_numbers(tmp_path):
 def test_partitions_that_cannot_be(partition, sites, message):
     with pytest.raises(DataError, match=message):
         divide(partition, sites)
+
+
+@pytest.mark.parametrize(("unchecked", "limit"), [(10, 1438), (1500, 1500)])
+def test_many_clients_need_as_many_examples(monkeypatch, unchecked, limit):
+    monkeypatch.setattr(
+        "diamond.runtime.core.data.sites.partition.MAX_UNCHECKED_CLIENTS", unchecked
+    )
+    data = open_digits(Digits(batch=8), 0)
+    assert len(partition_dataset(data, Even(), limit, num_drawn=2).counts) == limit
+    with pytest.raises(DataError, match="too many for 1438 training examples"):
+        partition_dataset(data, Even(), limit + 1, num_drawn=2)
+
+
+@pytest.mark.parametrize("open_data", [open_scheme_data, open_present_sites])
+def test_many_clients_need_as_many_files(tmp_path, open_data):
+    scheme, _ = load_text("""
+        model mlp { }
+        data table { files = "{site}.csv"; target = y; batch = 2; partition = files }
+        mesh { site = 2 }
+        replicas over site { clients = 100001; consistency = local(every = 2) }
+    """)
+    with pytest.raises(DataError, match="client 100000 has no files"):
+        open_data(scheme, tmp_path)

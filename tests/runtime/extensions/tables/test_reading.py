@@ -19,6 +19,7 @@ from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.data import DataError
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.extensions.tables.files import dialect
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.tools.explanation.sections import explain_session
@@ -200,6 +201,61 @@ def test_a_row_past_the_limit_is_refused(tmp_path, monkeypatch):
     )
     with pytest.raises(DataError, match="line 32: a row is longer than"):
         read(tmp_path, {"a.csv": f"{MANY}1,0,{'a' * 300}\n"}, **X)
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("name", ["a.csv", "a.csv.gz"])
+def test_a_line_is_read_up_to_the_limit(tmp_path, monkeypatch, name, end):
+    monkeypatch.setattr(dialect, "CHUNK_BYTES", 7)
+    monkeypatch.setattr(dialect, "MAX_ROW_BYTES", 32)
+
+    def read_line(size):
+        lines = ["x,y,z", "1,0,a", "2,1,".ljust(size, "a"), "3,0,a"]
+        data = end.join(lines).encode()
+        content = gzip.compress(data) if name.endswith(".gz") else data
+        return read(tmp_path, {name: content}, **X)
+
+    assert list_rows(read_line(32)) == XY
+    with pytest.raises(DataError, match="line 3: a row is longer than"):
+        read_line(33)
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.jsonl", "a.parquet"])
+def test_columns_are_read_up_to_the_limit(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(dialect, "MAX_COLUMNS", 4)
+
+    def read_columns(*names):
+        # Separators and colons within a value make no columns.
+        rows = [dict.fromkeys(names, '"k":,' * 9) | {"x": x, "y": y} for x, y in XY]
+        table, text = pa.Table.from_pylist(rows), io.StringIO()
+        csv.writer(text).writerows([rows[0], *(row.values() for row in rows)])
+        contents = {
+            "a.csv": text.getvalue(),
+            "a.jsonl": "\n".join(map(json.dumps, rows)),
+            "a.parquet": table.to_pydict(),
+        }
+        return read(tmp_path, {name: contents[name]}, **X)
+
+    assert list_rows(read_columns("a", "b")) == XY
+    # Text is refused before pyarrow makes its columns.
+    monkeypatch.delattr("pyarrow.csv.read_csv")
+    monkeypatch.delattr("pyarrow.json.read_json")
+    with pytest.raises(DataError, match=f"{name} has more than 4 columns"):
+        read_columns("a", "b", "c")
+
+
+def test_a_very_wide_line_is_not_split_to_its_end(tmp_path, monkeypatch):
+    monkeypatch.setattr(dialect, "MAX_COLUMNS", 4)
+    monkeypatch.setattr(dialect, "MAX_SNIFFED_SEPARATORS", 64)
+    line = "ab," * 100_000 + "y\n"
+    tracemalloc.start()
+    try:
+        with pytest.raises(DataError, match="more than 4 columns"):
+            read(tmp_path, {"a.csv": line})
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 15 * len(line)
 
 
 @pytest.mark.parametrize(("order", "latest"), [("day_first", 1), ("month_first", 2)])
