@@ -30,11 +30,11 @@ from diamond.compiler.step.clients import Pause
 from diamond.compiler.step.clipping import GradientNotes
 from diamond.compiler.step.model_variables import Variables, average_floats
 from diamond.compiler.step.moments import average_moments, list_due_moments
+from diamond.compiler.step.optimizer_reset import reset_optimizer
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.spikes import SPIKES_KEY
 from diamond.compiler.step.state import StateArrays
 from diamond.compiler.step.task import Batch, Metrics, Params, Task
-from diamond.compiler.step.varied_state import keep_numbers
 
 
 def init_state(
@@ -240,7 +240,7 @@ def exchange_parameters(
             if bound.rule.optimizer_state == "reset":
                 params = jax.tree.unflatten(treedef, leaves)
                 fresh = task.optimizer.init(_select_optimized(params, exchanges))
-                opt_state = keep_numbers(opt_state, fresh)
+                opt_state = reset_optimizer(opt_state, fresh)
 
     # Phase 5 must follow all of phase 4. With an earlier anchor, an inner axis would
     # count the outer axis's update in its next displacement, and undo it.

@@ -26,13 +26,6 @@ class VariedState(NamedTuple):
     inner: optax.OptState
 
 
-def keep_numbers(old_state: optax.OptState, new_state: optax.OptState) -> Any:
-    """Returns `new_state` with the numbers of `old_state`, which outlive a reset."""
-    if isinstance(old_state, VariedState):
-        return new_state._replace(numbers=old_state.numbers)
-    return new_state
-
-
 def read_numbers(state: optax.OptState) -> dict[str, np.ndarray]:
     """Returns the numbers in force by path, each with the state's replica dims.
 

@@ -280,7 +280,8 @@ class Local(Consistency):
         family="outer",
     )
     state: str = arg(
-        "handling of the inner optimizer's state at an exchange",
+        "handling of the inner optimizer's state at an exchange; a schedule follows "
+        "the run's steps even under `reset`",
         default="keep",
         choices=("keep", "average", "reset"),
     )

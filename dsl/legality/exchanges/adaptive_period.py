@@ -121,10 +121,6 @@ def _iter_rate_conflicts(scheme: Scheme, rule: Local) -> Iterator[Conflict]:
     if find_rate_schedule(scheme) is None:
         reason = "`by_rate` needs a schedule, such as `lr = cosine(peak = 0.01)`"
         yield "a constant learning rate", reason, ("train", "optimizer")
-    for other, local in iter_phases(scheme, Local):
-        if local.state == "reset":
-            reason = "it restarts the schedule that `by_rate` follows"
-            yield "`state = reset`", reason, (*other.path, "state")
 
 
 def _check_marks(scheme: Scheme, phase: ClausePhase, longest: int) -> Iterator[Finding]:

@@ -129,3 +129,20 @@ def set_schedule_step(opt_states: Any, step: int) -> Any:
 def _clip_by_norm(grad: Vector, max_norm: float) -> Vector:
     norm = np.sqrt(np.sum(grad * grad))
     return grad if norm < max_norm else grad * (grad.dtype.type(max_norm) / norm)
+
+
+def keep_settings(old: Any, fresh: Any) -> Any:
+    """Returns a `fresh` optimizer state whose hyperparameters go on as in `old`.
+
+    Those are the schedules, and the numbers of a sweep or a population.
+    """
+
+    def choose(path: Any, before: Any, after: Any) -> Any:
+        if isinstance(before, optax.ScaleByScheduleState):
+            return before
+        names = {getattr(key, "name", None) for key in path}
+        return before if names & {"numbers", "hyperparams_states"} else after
+
+    return jax.tree.map_with_path(
+        choose, old, fresh, is_leaf=lambda x: isinstance(x, optax.ScaleByScheduleState)
+    )

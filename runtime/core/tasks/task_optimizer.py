@@ -44,8 +44,7 @@ from diamond.compiler.step.eval_params import find_eval_sources, name_optimizer_
 from diamond.compiler.step.lookups import name_table_dims
 from diamond.compiler.step.task import Numbers, OptimizerTraits, Task, trace_init
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
-from diamond.dsl.legality.timeline import iter_phases, list_optimizing_servers
-from diamond.dsl.vocabulary.consistency import Local
+from diamond.dsl.legality.timeline import list_optimizing_servers
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS, NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.parallelism import Rows
@@ -264,15 +263,14 @@ def make_rate_reader(scheme: Scheme, task: Task) -> Callable[[int], float] | Non
     """Returns a function from a zero-based step to the rate of `train.optimizer`.
 
     The result is None if the step does not decide the rate. That is so for an optimizer
-    from Python, for a population, and for a schedule that `state = reset` restarts.
+    from Python, and for a population.
     """
     if task.optimizer_traits.rebuild is None or has_population(scheme):
         return None
     rate = dict(scheme.train.optimizer.arguments).get("learning_rate")
     if isinstance(rate, int | float):
         return lambda step: float(rate)
-    resets = any(local.state == "reset" for _, local in iter_phases(scheme, Local))
-    if not isinstance(rate, Call) or resets:
+    if not isinstance(rate, Call):
         return None
     schedule = jax.jit(jax.vmap(build_schedule(rate, scheme.train.steps)))
 

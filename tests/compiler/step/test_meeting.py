@@ -5,7 +5,9 @@ from collections import Counter
 from dataclasses import replace
 
 import jax
+import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 
 from diamond.dsl.vocabulary import (
@@ -18,8 +20,9 @@ from diamond.dsl.vocabulary import (
     Scheduled,
     Synchronous,
 )
+from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.programs import checked, program_of, scheme_over
-from tests.helpers.schemes import tiny_batch
+from tests.helpers.schemes import tiny_batch, tiny_task
 
 SYNC, NONE = Synchronous(), NoCompression()
 ADAM = Call("adam", (("learning_rate", 0.01),))
@@ -71,6 +74,26 @@ def test_states_begin_afresh_when_the_copies_meet() -> None:
     assert not any(leaf.any() for leaf in _optimizer(program, 3))
     after = _optimizer(program, 4)
     assert [leaf.tolist() for leaf in after if leaf.dtype == np.int32] == [[1, 1]]
+
+
+@pytest.mark.fast_cases("sgd")
+@pytest.mark.parametrize("kind", ["sgd", "injected"])
+def test_a_schedule_follows_the_runs_steps_through_resets(kind) -> None:
+    rates = 0.1 * np.arange(1, 7)
+    build = optax.sgd if kind == "sgd" else optax.inject_hyperparams(optax.sgd)
+    task = tiny_task()._replace(
+        init=lambda key: {"w": jnp.zeros(1)},
+        loss=lambda params, batch: params["w"].sum(),
+        optimizer=build(lambda step: 0.1 * (step + 1)),
+        dims={"w": ()},
+    )
+    scheme = scheme_over((2, Local(2, state="reset"), NONE))
+    # The gradient is 1, so each engine travels the sum of the rates.
+    for engine in program_of(scheme, task), ReferenceEngine(scheme, task):
+        state = engine.init(jax.random.key(0))
+        for step in range(len(rates)):
+            state, _ = engine.step(state, tiny_batch(step))
+        assert engine.member_params(state, 0)["w"] == pytest.approx(-rates.sum())
 
 
 @pytest.mark.slow

@@ -40,7 +40,6 @@ def inside(outer):
         (write(f"local(every = 4, {RATE})"), "D058", "4 follows 4"),
         (write(f"local(every = 2, {LOSS[:-1]}, window = 12))"), "D058", "`window"),
         (write(f"local(every = 2, {RATE})", lr="0.1"), "D058", "constant learning"),
-        (write(f"local(every = 2, state = reset, {RATE})"), "D058", "restarts"),
         (write(f"local(every = 2, delay = 1, {LOSS})"), "D058", "`delay`"),
         (write(f"local(every = 2, correction = scaffold, {LOSS})"), "D058", "scaffold"),
         (write(f"local(every = 2, {LOSS}); centralization = gossip"), "D058", "cycle"),

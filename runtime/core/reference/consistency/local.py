@@ -30,6 +30,7 @@ from diamond.runtime.core.reference.centralization import gossip
 from diamond.runtime.core.reference.consistency.outer import step_fragment
 from diamond.runtime.core.reference.state import ReferenceState
 from diamond.runtime.core.reference.timeline import Agreement, ReplicaAxis
+from diamond.runtime.core.reference.updates import keep_settings
 from diamond.runtime.core.reference.vectors import Vector
 
 
@@ -136,7 +137,7 @@ def finish_exchange(
 
     The policy concerns the inner optimizer's state. `keep` leaves it unchanged,
     `average` averages its floating-point arrays without compression, and `reset`
-    reinitializes it at the new parameters.
+    reinitializes it at the new parameters, except for its schedules.
 
     Args:
         axis: Replica axis that uses this rule.
@@ -154,13 +155,8 @@ def finish_exchange(
     if agreement.consistency.state == "reset":
         init_optimizer = jax_ops.cached_jit(optimizer.init)
         fresh = map(init_optimizer, state.params)
-        # The numbers of a sweep or a population are settings, which outlive a reset.
-        return state._replace(
-            optimizer=tuple(
-                new._replace(numbers=old.numbers) if hasattr(old, "numbers") else new
-                for old, new in zip(state.optimizer, fresh, strict=True)
-            )
-        )
+        pairs = zip(state.optimizer, fresh, strict=True)
+        return state._replace(optimizer=tuple(keep_settings(*pair) for pair in pairs))
     return average_moments(axis, state)
 
 
