@@ -8,6 +8,7 @@ These classes hold the arguments for three settings of the `train` block:
 `train.evaluate` steps.
 """
 
+import re
 from typing import Any
 
 from diamond.dsl.records import record
@@ -17,11 +18,20 @@ from diamond.dsl.vocabulary.base.arguments import Term, arg
 REPLICA_DISTANCE = "replica_distance"
 # A metric of the replicas' own models has this before its name, as in `own_accuracy`.
 OWN = "own_"
+# These begin the names of its standard deviation over clients, and of its mean over the
+# tenth of them for whom it is worst.
+OWN_SPREAD = f"{OWN}spread_"
+OWN_WORST_TENTH = f"{OWN}worst_tenth_"
 # A user-defined loss can report metrics under any name, so the direction of improvement
 # is inferred from how the name ends.
 _ERROR_SUFFIXES = ("loss", "error", "error_rate", "perplexity", "cross_entropy")
 # Abbreviations must match the entire last word, so that `power` does not match `wer`.
 _ERROR_ABBREVIATIONS = ("mse", "rmse", "mae", "mape", "nll", "ppl", "wer", "cer")
+# Higher is better if a name ends in one of these words, as in `top5_accuracy`.
+_SCORE_WORDS = {
+    *("accuracy", "acc", "f1", "auroc", "auc", "r2", "precision", "recall"),
+    *("iou", "dice", "bleu", "rouge", "reward"),
+}
 
 
 def metric_arg() -> Any:
@@ -37,8 +47,7 @@ def metric_arg() -> Any:
 def better_arg() -> Any:
     """Declares the `better` argument of a term that compares evaluations."""
     return arg(
-        "direction of improvement; defaults to `lower` for losses, errors and "
-        "perplexity, and `higher` otherwise",
+        "direction of improvement; needed unless the metric's name tells it",
         default=None,
         choices=("lower", "higher"),
     )
@@ -50,8 +59,10 @@ class Best(Term):
 
     Lower is better if the metric's name ends in `loss`, `error`, `error_rate`,
     `perplexity` or `cross_entropy`, or in the word `mse`, `rmse`, `mae`, `mape`, `nll`,
-    `ppl`, `wer` or `cer`. Other metrics, including `neg_mse`, are maximized.
-    `better = lower` or `higher` overrides this.
+    `ppl`, `wer` or `cer`. Higher is better if it begins with `neg_`, or ends in the
+    word `accuracy`, `acc`, `f1`, `auroc`, `auc`, `r2`, `precision`, `recall`, `iou`,
+    `dice`, `bleu`, `rouge` or `reward`. Any other metric needs `better`, which also
+    overrides these rules.
 
     The loss of a named held-out text needs quotes, as in `metric = "web/loss"`.
 
@@ -68,6 +79,8 @@ class Best(Term):
 @record
 class Patience(Term):
     """Stops training once a metric has not improved for several evaluations.
+
+    Without a `keep`, the run keeps its best checkpoint by this metric as its result.
 
     Example:
         >>> stop = Patience(evaluations=3, metric="accuracy")
@@ -92,7 +105,8 @@ class Ema(Term):
 def is_lower_better(criterion: Best | Patience) -> bool:
     """Whether the monitored metric is minimized, judging by its name if unspecified.
 
-    Names that are not recognized as a loss or an error are maximized.
+    Other names are maximized. A run checks beforehand that it has no such name, with
+    `has_direction`.
 
     Example:
         >>> is_lower_better(Best()), is_lower_better(Best(metric="accuracy"))
@@ -102,9 +116,23 @@ def is_lower_better(criterion: Best | Patience) -> bool:
     """
     if criterion.better is not None:
         return criterion.better == "lower"
-    name = criterion.metric.lower().removeprefix(OWN)
+    if criterion.metric.startswith(OWN_SPREAD):
+        return True
+    name = criterion.metric.lower().removeprefix(OWN_WORST_TENTH).removeprefix(OWN)
     if name.endswith(_ERROR_SUFFIXES) or name == REPLICA_DISTANCE:
         return True
     words = name.split("_")
     is_negated = words[0] == "neg"  # E.g. `neg_mse`, which is a score.
     return words[-1] in _ERROR_ABBREVIATIONS and not is_negated
+
+
+def has_direction(metric: str) -> bool:
+    """Whether a metric's name tells if lower or higher values are better.
+
+    Example:
+        >>> [has_direction(name) for name in ("web/loss", "own_f1", "brier_score")]
+        [True, True, False]
+    """
+    words = re.split("[_/]", metric.lower().removeprefix(OWN))
+    is_score = words[0] == "neg" or words[-1] in _SCORE_WORDS
+    return is_score or is_lower_better(Best(metric))

@@ -16,7 +16,7 @@ from diamond.compiler.program.batches import split_examples
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import CrossEntropy, Population, Table, Train
-from diamond.dsl.vocabulary.evaluation import is_lower_better
+from diamond.dsl.vocabulary.evaluation import has_direction
 from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.registry import term_name
@@ -44,8 +44,6 @@ NUM_TRIED_BATCHES = 3
 # A loss can skip targets with a given value (`ignore`), such as padding. A warning is
 # given if it would skip every target in this many first batches.
 MAX_IGNORED_BATCHES = 100
-# Diamond reports these metrics itself, so it knows which direction is better.
-_KNOWN_METRICS = ("loss", "accuracy", "perplexity", "f1", "auroc", "r2")
 
 
 def preflight(
@@ -69,13 +67,15 @@ def preflight(
         replica_metrics: What evaluations report about single replicas.
 
     Raises:
-        InvalidSchemeError: If a metric is unknown, or an evaluation would fail.
+        InvalidSchemeError: If a metric or its direction is unknown, or an evaluation
+            would fail.
         DataError: If the first batches differ in shape, or the loss ignores every
             held-out target.
     """
     train, data, task = session.scheme.train, session.data, session.task
     populations = [each for _, each in iter_strategies(session.scheme, Population)]
-    criteria = [each for each in (train.keep, train.stop, *populations) if each]
+    # `stop` comes first, since `keep` may only be implied by it.
+    criteria = [each for each in (train.stop, train.keep, *populations) if each]
     shapes = data.example_shapes()
     names = list_evaluated(session, shapes, replica_metrics) if criteria else []
     for criterion in criteria:
@@ -83,6 +83,11 @@ def preflight(
             raise InvalidSchemeError(
                 f"`{term_name(criterion)}` uses the unknown metric "
                 f"`{criterion.metric}`: this run reports {join_words(names, 'and')}"
+            )
+        if not (criterion.better or has_direction(criterion.metric)):
+            raise InvalidSchemeError(
+                f"`{term_name(criterion)}` cannot tell whether a lower or a higher "
+                f"`{criterion.metric}` is better: add `better = lower` or `higher`"
             )
     idle = describe_idle_settings(train, data)
     for warning in (*idle, *describe_narrow_arithmetic(data, task)):
@@ -94,8 +99,6 @@ def preflight(
                 f"every held-out target is {ignore}, which the loss ignores: hold out "
                 "examples whose targets are not cut off, or set `held_out = 0`"
             )
-    for direction in describe_directions(train):
-        note(direction)
     check_data(data, task, train.steps, num_shards)
 
 
@@ -216,21 +219,4 @@ def describe_narrow_arithmetic(data: Dataset, task: Task) -> Iterator[str]:
                 f"your code computes in {dtype}, the type of "
                 f"{join_words(suspects, 'and')}, where 0 - 1 is a large number: cast "
                 "to a float first"
-            )
-
-
-def describe_directions(train: Train) -> Iterator[str]:
-    """Yields a note for each metric of the user's for which higher counts as better.
-
-    `keep` selects the best checkpoint by a metric, and `stop` ends training early by
-    one. Unless their argument `better` says which direction is good, that is guessed
-    from the metric's name. The note lets the user see a wrong guess.
-    """
-    for rule in (train.keep, train.stop):
-        if rule is None or rule.better or rule.metric.endswith(_KNOWN_METRICS):
-            continue
-        if not is_lower_better(rule):
-            yield (
-                f"`{term_name(rule)}` takes a higher `{rule.metric}` as better; "
-                "otherwise set `better = lower`"
             )

@@ -23,6 +23,7 @@ from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.phases import Epochs, Tokens
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline
 from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.queries.selection import keep_best_of_stop
 from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.dsl.vocabulary.site_data import Descriptions
@@ -127,6 +128,7 @@ def open_session(
     regime = find_regime(scheme.model)
     if precision := regime.precision:
         scheme = replace(scheme, train=replace(scheme.train, precision=precision))
+    scheme = keep_best_of_stop(scheme)
     mesh_size = count_mesh_devices(scheme)
     num_wanted = num_devices or mesh_size
     if overlap and num_wanted < mesh_size:

@@ -28,7 +28,7 @@ from diamond.dsl.vocabulary import (
     Scheme,
     Ternary,
 )
-from diamond.dsl.vocabulary.evaluation import OWN, Best, is_lower_better
+from diamond.dsl.vocabulary.evaluation import OWN, Best, has_direction, is_lower_better
 from diamond.dsl.vocabulary.plugins import PluginCodec, PluginRule
 from diamond.dsl.vocabulary.queries.clients import count_round_steps, find_client_block
 from diamond.dsl.vocabulary.queries.traits import get_buffer
@@ -50,7 +50,7 @@ from diamond.runtime.core.training.session import Session
 from diamond.runtime.core.training.stack import open_engine
 from diamond.runtime.core.training.trial import Outcome, share_program
 from diamond.runtime.core.training.trial import Point as Point
-from diamond.runtime.failures import InvalidSchemeError
+from diamond.runtime.failures import InvalidSchemeError, SetupError
 
 # Returns the held-out value after a step. It is valid until the next step.
 Judge = Callable[[], float]
@@ -101,7 +101,17 @@ def describe_metric(metric: str) -> str:
 
 
 def make_target(criterion: Best, value: float | None = None) -> Target:
-    """Returns a target for a metric. Without a value, it is never reached."""
+    """Returns a target for a metric. Without a value, it is never reached.
+
+    Raises:
+        SetupError: If it is unknown from which side the value is to be reached.
+    """
+    name = criterion.metric
+    if value is not None and not (criterion.better or has_direction(name)):
+        raise SetupError(
+            f"is a lower or a higher `{name}` better? Write `--to '{name}<{value:g}'` "
+            "or `>`, or give `Best` its `better`"
+        )
     rises = not is_lower_better(criterion)
     if value is None:
         value = math.inf if rises else -math.inf

@@ -28,7 +28,7 @@ from diamond.dsl.load import LoadResult, load_source
 from diamond.dsl.overrides import read_path
 from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Best, Scheme
-from diamond.dsl.vocabulary.evaluation import is_lower_better
+from diamond.dsl.vocabulary.evaluation import has_direction, is_lower_better
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.vary import Choice, Domain, shorten_path
 from diamond.runtime.assembly.session import open_session
@@ -163,6 +163,11 @@ class Search(Standings):
         scheme, _, source_map = subject.start
         self.subject, self.options = subject, options
         criterion = options.criterion or scheme.train.keep or Best()
+        if not (criterion.better or has_direction(criterion.metric)):
+            raise SetupError(
+                f"is a lower or a higher `{criterion.metric}` better? Write `--metric "
+                f"{criterion.metric}:lower` or `:higher`, or give `Best` its `better`"
+            )
         sign = 1 if is_lower_better(criterion) else -1
         super().__init__(scheme.name, criterion.metric, sign, subject.domains)
         self.history: list[tuple[float, float]] = []

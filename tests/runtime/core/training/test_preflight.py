@@ -147,9 +147,14 @@ def test_idle_settings_and_narrow_arithmetic_are_named(start):
     assert "computes in uint8" in notes
 
 
-def test_the_direction_of_an_own_metric_is_named(start):
-    notes = start(arrays(), "loss = spreading; keep = best(metric = spread)")
-    assert notes.count("a higher `spread`") == 1
+def test_an_own_metric_needs_its_direction(start):
+    with pytest.raises(InvalidSchemeError, match="higher `spread` is better: add `be"):
+        start(arrays(), "loss = spreading; keep = best(metric = spread)")
+
+
+def test_an_own_metric_is_taken_with_its_direction(start):
+    keep = "keep = best(metric = spread, better = lower)"
+    assert "spread" not in start(arrays(), f"loss = spreading; {keep}")
 
 
 # Sites are refused any held-out examples for a loss that compares them.
