@@ -84,6 +84,25 @@ def stateful(folder, rank, size, **options):
     return StatefulDataLoader(own, BATCH // size, shuffle=True, **options), None
 
 
+def stateful_seeded(folder, rank, size, **options):
+    import torch
+
+    generator = torch.Generator().manual_seed(3)
+    return stateful(folder, rank, size, generator=generator, **options)
+
+
+def stateful_weighted(folder, rank, size, **options):
+    """The sampler has no state, and draws its order at an epoch's first item."""
+    import torch
+    from torchdata.stateful_dataloader import StatefulDataLoader
+
+    own, generator = EXAMPLES[rank::size], torch.Generator().manual_seed(3)
+    sampler = torch.utils.data.WeightedRandomSampler(
+        [1] * len(own), len(own), replacement=False, generator=generator
+    )
+    return StatefulDataLoader(own, BATCH // size, sampler=sampler, **options), None
+
+
 def stateful_sampler(folder, rank, size):
     from torchdata.stateful_dataloader import StatefulDataLoader
     from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
@@ -121,6 +140,13 @@ LOADERS = {
     "stateful_persistent": functools.partial(
         stateful, num_workers=2, persistent_workers=True
     ),
+    "stateful_seeded": stateful_seeded,
+    "stateful_seeded_workers": functools.partial(stateful_seeded, num_workers=2),
+    "stateful_seeded_persistent": functools.partial(
+        stateful_seeded, num_workers=2, persistent_workers=True
+    ),
+    "stateful_weighted": stateful_weighted,
+    "stateful_weighted_workers": functools.partial(stateful_weighted, num_workers=2),
     "stateful_sampler": stateful_sampler,
     "stateful_stream": stateful_stream,
     "stateful_stream_workers": functools.partial(stateful_stream, num_workers=2),

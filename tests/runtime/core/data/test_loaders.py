@@ -103,6 +103,53 @@ class BatchIterator:
         self.read = state[0]
 
 
+class Generator:
+    """Has the methods of PyTorch's generator, and draws 0, 1, 2 and so on."""
+
+    def manual_seed(self, seed):
+        self.state = seed
+        return self
+
+    def get_state(self):
+        return self.state
+
+    def set_state(self, state):
+        self.state = state
+
+    def draw(self):
+        self.state += 1
+        return self.state - 1
+
+
+class Seeded:
+    """Draws an order and then a seed for workers, like torchdata's loader.
+
+    Its state restores the order, but leaves the generator as before the second draw.
+    """
+
+    def __init__(self):
+        self.generator, self.pending = Generator().manual_seed(0), None
+
+    def __iter__(self):
+        self.seed, self.read = self.generator.draw(), 0
+        self.generator.draw()
+        if self.pending:
+            (self.seed, self.read), self.pending = self.pending, None
+            self.generator.set_state(self.seed + 1)
+        return self.generate(shuffle(self.seed))
+
+    def generate(self, order):
+        for number in order[self.read :]:
+            self.read += 1
+            yield {"id": number}
+
+    def state_dict(self):
+        return [self.seed, self.read]
+
+    def load_state_dict(self, state):
+        self.pending = state
+
+
 def read(data, steps):
     return [x for step in steps for x in data.batch_at(step)["id"].tolist()]
 
@@ -122,6 +169,10 @@ STREAMED = [x for epoch in range(9) for x in shuffle(epoch)]
 KINDS = {
     "examples": (lambda: diamond.dataset(Stream(), batch=4), STREAMED),
     "a lossy state": (lambda: diamond.dataset(Stream(buffer=7), batch=4), STREAMED),
+    "a generator": (
+        lambda: diamond.dataset(Seeded(), batch=4),
+        [x for epoch in range(9) for x in shuffle(2 * epoch)],
+    ),
     "batches": (lambda: diamond.dataset(Batches()), shuffle(0, count=20) * 9),
     "an iterator": (lambda: diamond.dataset(iter(Batches())), shuffle(0, count=20) * 9),
 }
@@ -143,6 +194,17 @@ def test_an_earlier_batch_is_found_again(kind):
     save(data, 8)
     for step in 30, 9, 31, 0, 20, 3, 8:
         assert read(data, [step]) == expected[4 * step :][:4]
+
+
+def test_a_checkpoint_without_generators_resumes_its_epoch():
+    make, expected = KINDS["a generator"]
+    [entry] = save(make(), 6)
+    names = "epoch", "num_items", "state", "epoch_state"
+    entry["position"] = {name: entry["position"][name] for name in names}
+    data = resume(make(), 6, [entry])
+    assert read(data, range(6, 11)) == expected[24:44]
+    later = resume(make(), 7, save(data, 7))
+    assert read(later, range(7, 20)) == read(data, range(7, 20))
 
 
 def test_a_whole_state_spares_reading_the_epoch_again():

@@ -8,6 +8,9 @@ the state in different places:
     torchdata       the same methods of the loader
 
 A state that is given to a dataset or a loader takes effect with its next iterator.
+
+PyTorch's loaders and samplers draw from a `generator`, of which their state holds too
+little to give the next epoch's order. A position therefore holds its state too.
 """
 
 import contextlib
@@ -33,23 +36,31 @@ _END = object()
 
 
 class Position(NamedTuple):
-    """Where a loader is. Checkpoints store these fields, so they must not change.
+    """Where a loader is. Checkpoints store these fields, so a new one needs a default.
 
     Attributes:
         epoch: The loader's first epoch plus the number of times that it has ended.
         num_items: The number of items that it has yielded in this epoch.
         state: Its encoded state after those.
         epoch_state: Its encoded state before the first of them.
+        generators: The encoded states of its generators after those items, if known.
+        epoch_generators: Their states before the first item.
+        initial_generators: Their states before the epoch's iterator was made.
     """
 
     epoch: int
     num_items: int
     state: str
     epoch_state: str
+    generators: str = ""
+    epoch_generators: str = ""
+    initial_generators: str = ""
 
     def rewind(self) -> Position:
         """Returns the position at the beginning of this epoch."""
-        return self._replace(num_items=0, state=self.epoch_state)
+        return self._replace(
+            num_items=0, state=self.epoch_state, generators=self.epoch_generators
+        )
 
 
 class _Start(NamedTuple):
@@ -105,10 +116,12 @@ class Cursor:
         given = getattr(loader, "next_iter_state", None)
         self._begin_epoch(max([epoch, *(x["epoch"] for x in streams)]))
         if given and streams:  # Workers do not report the state given to their streams.
-            self._epoch_state = encode_state(given)
-        state = self._epoch_state
-        origin = Position(self.epoch, 0, state, state)
-        self._usage = _Usage(origin, _Start(epoch, pending or state), self._token)
+            state = encode_state(given)
+            self._beginning = self._beginning._replace(state=state, epoch_state=state)
+        origin = self._beginning
+        self._usage = _Usage(
+            origin, _Start(epoch, pending or origin.state), self._token
+        )
         with contextlib.suppress(TypeError):  # A class with slots may allow none.
             weakref.finalize(loader, _USAGES.pop, id(loader))
             _USAGES[id(loader)] = self._usage
@@ -136,17 +149,27 @@ class Cursor:
 
     def tell(self) -> Position:
         """Returns the position after the last item."""
-        state = self._get_state() if self._num_items else self._epoch_state
+        state = self._get_state() if self._num_items else self._beginning.state
         self._usage.last = self._get_start(state)
-        return Position(self.epoch, self._num_items, state, self._epoch_state)
+        return self._beginning._replace(
+            num_items=self._num_items,
+            state=state,
+            generators=_encode_generators(self._loader),
+        )
 
     def move_to(self, position: Position) -> None:
         """Gives the loader an earlier state, which it may not restore exactly."""
         if not self.is_in_place:
             self._warn_if_moved()
         self._usage.reader, self._usage.last = self._token, None
-        self.epoch, self._num_items, state, self._epoch_state = position
-        self._load(state)
+        self.epoch, self._num_items = position.epoch, position.num_items
+        self._beginning = position.rewind()
+        # A sampler without a state draws its order again as the loader skips ahead.
+        _restore_generators(self._loader, position.initial_generators)
+        self._load(position.state)
+        # A sampler with one rewinds its generator, and so undoes the draw of the seed
+        # for the workers.
+        _restore_generators(self._loader, position.generators)
 
     def __next__(self) -> Any:
         self._usage.last = None
@@ -184,9 +207,19 @@ class Cursor:
     def _begin_epoch(self, epoch: int) -> None:
         self.epoch, self._num_items = epoch, 0
         self._set_epoch()
+        initial_generators = _encode_generators(self._loader)
         self._iterator = iter(self._loader)
-        state = json.loads(self._get_state(), object_hook=self._correct_streamed_state)
-        self._epoch_state = json.dumps(state)
+        tree = json.loads(self._get_state(), object_hook=self._correct_streamed_state)
+        state, generators = json.dumps(tree), _encode_generators(self._loader)
+        self._beginning = Position(
+            epoch=epoch,
+            num_items=0,
+            state=state,
+            epoch_state=state,
+            generators=generators,
+            epoch_generators=generators,
+            initial_generators=initial_generators,
+        )
 
     def _correct_streamed_state(self, node: dict[str, Any]) -> dict[str, Any]:
         """Makes the state of a dataset of Hugging Face stand for an epoch's beginning.
@@ -246,6 +279,38 @@ def _find_methods(holder: Any) -> list[Any]:
 def _list_parts(loader: Any) -> list[Any]:
     names = "dataset", "sampler", "batch_sampler"
     return [loader, *(getattr(loader, name, None) for name in names)]
+
+
+def _find_generators(loader: Any) -> dict[str, Any]:
+    """Returns each generator of PyTorch that a loader draws from, by its holder."""
+    batch_sampler = getattr(loader, "batch_sampler", None)
+    holders = {
+        "loader": loader,
+        "dataset": getattr(loader, "dataset", None),
+        "sampler": getattr(loader, "sampler", None),
+        "batch_sampler": batch_sampler,
+        "batch_sampler.sampler": getattr(batch_sampler, "sampler", None),
+    }
+    generators: dict[str, Any] = {}
+    for name, holder in holders.items():
+        generator = getattr(holder, "generator", None)
+        if hasattr(generator, "manual_seed") and generator not in generators.values():
+            generators[name] = generator
+    return generators
+
+
+def _encode_generators(loader: Any) -> str:
+    """Returns the states of a loader's generators, or "" if it has none."""
+    states = {name: x.get_state() for name, x in _find_generators(loader).items()}
+    return encode_state(states) if states else ""
+
+
+def _restore_generators(loader: Any, encoded: str) -> None:
+    """Gives a loader's generators the states that `_encode_generators` has returned."""
+    states = decode_state(encoded or "{}")
+    for name, generator in _find_generators(loader).items():
+        if name in states:
+            generator.set_state(states[name])
 
 
 def _get_epoch(loader: Any) -> int:
