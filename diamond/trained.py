@@ -31,7 +31,7 @@ def export(
     *,
     adapter: bool = False,
     dtype: str | None = None,
-    merge_into: str = "rounded",
+    merge_into: str | None = None,
     member: int | None = None,
 ) -> int:
     """Exports the weights of a run.
@@ -62,7 +62,8 @@ def export(
             imported model copies from its download keeps its type by default.
         merge_into: `"rounded"` adds the adapters to the base as the run has held it,
             which gives the run's loss. `"original"` adds them to the pretrained files,
-            so that the fine-tuning survives if the export is quantized again.
+            so that the fine-tuning survives if the export is quantized again. That is
+            the default if the run has quantized those files.
         member: The number of a replica whose own model to export, in place of the
             replicas' mean. In an ensemble or a population, that of a model.
 

@@ -86,7 +86,8 @@ def tune(folder: Path, logs: Path, phases: Phases, steps: int) -> None:
     phases.measure("three tokens")
     start("export", "export", "run", "--to=adapter", "--adapter")
     phases.measure("adapters")
-    start("export", "export", "run", "--to=merged", "--dtype=bf16")
+    options = "--to=merged", "--dtype=bf16", "--merge-into=rounded"
+    start("export", "export", "run", *options)
     phases.measure("merged model")
 
 

@@ -21,7 +21,6 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from diamond.compiler.parallelism.layers.packing import FORMATS
 from diamond.dsl.vocabulary.data import Chats, Text
 from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG, SINGLE_FILE
 from diamond.dsl.vocabulary.external_models.imported import (
@@ -84,7 +83,7 @@ def export_weights(
     *,
     adapter: bool = False,
     dtype: str | None = None,
-    merge_into: str = "rounded",
+    merge_into: str | None = None,
     member: int | None = None,
     warn: LogFn = warn_user,
     note: LogFn = no_log,
@@ -102,7 +101,8 @@ def export_weights(
             By default, they are merged into the base weights.
         dtype: `"fp32"`, `"bf16"` or `"fp16"`. None means that of the trained weights.
         merge_into: `"rounded"` for the frozen weights as the run has held them, or
-            `"original"` for those of the pretrained files; see `original_base.py`.
+            `"original"` for those of the pretrained files. None leaves the choice to
+            `original_base.choose_base`.
         member: See `read_run`.
         warn: Is told what the export lacks, and what else its user must know.
         note: Is told the progress of a long export, and how to load adapters.
@@ -115,12 +115,12 @@ def export_weights(
             space or would replace other files.
         InvalidSchemeError: If `transformers` has no matching architecture, or a weight
             overflows `dtype`.
-        DataError: If a file of an imported model's download is missing or changed.
+        DataError: If a pretrained file that the export needs is missing or changed.
         ValueError: If `dtype` or `merge_into` is unknown.
     """
     if dtype is not None and dtype not in DTYPES:
         raise ValueError(f"`dtype` must be one of {', '.join(DTYPES)}, not {dtype!r}")
-    if merge_into not in MERGE_TARGETS:
+    if merge_into not in (None, *MERGE_TARGETS):
         choices = " or ".join(MERGE_TARGETS)
         raise ValueError(f"`merge_into` must be {choices}, not {merge_into!r}")
     if adapter and merge_into == "original":
@@ -136,6 +136,8 @@ def export_weights(
     )
     if merge_into == "original":
         run = original_base.restore_original_base(run, note)
+    elif merge_into is None and not adapter:
+        run = original_base.choose_base(run, note)
     scheme = run.scheme
     if to.suffix.lower() == ".csv":
         if adapter or dtype:
@@ -208,13 +210,8 @@ def export_weights(
             _write_model_directory(run, tensors, to, notes, cast, warn, note)
     if adapter:
         export_target.warn_of_changed_base(run, warn)
-    if not adapter and lora and lora.base in FORMATS:
-        note(_describe_merge(run, lora.base, merge_into))
-    elif "base" in notes and not is_gguf:
-        note(
-            f"the adapters were trained on a base that was rounded to {notes['base']}: "
-            "load it likewise, or export the merged model without `--adapter`"
-        )
+    elif merge_into is None and original_base.has_quantized_base(run):
+        _note_rounded_merge(run, note)
     return run.step
 
 
@@ -245,21 +242,14 @@ def _check_gguf(run: TrainedRun, run_dir: Path, to: Path, warn: LogFn) -> None:
         )
 
 
-def _describe_merge(run: TrainedRun, base: str, merge_into: str) -> str:
-    """Says what a merged export is good for, if the run has quantized its base."""
-    if merge_into == "original":
-        return (
-            "merged into the original weights, which suits quantizing the model again; "
-            f"its loss may differ from that of the run, which held them in {base}"
+def _note_rounded_merge(run: TrainedRun, note: LogFn) -> None:
+    """Says so if the default merge has found no original weights."""
+    if obstacle := original_base.find_obstacle(run):
+        note(
+            f"merged into the weights as the run has rounded them, since {obstacle}; "
+            "quantizing the result can erase the tuning, so export with `--adapter` "
+            "for that"
         )
-    way_out = (
-        "--adapter" if original_base.find_obstacle(run) else "--merge-into original"
-    )
-    return (
-        f"merged into the weights as rounded to {base}, so this model has the run's "
-        f"loss; quantizing it to {base} again can erase the tuning, so export with "
-        f"`{way_out}` for that"
-    )
 
 
 def _prepare(to: Path, tensors: Tensors, note: LogFn) -> Tensors:

@@ -1,8 +1,8 @@
 """Lazily dequantizes a run's weights, and merges its LoRA adapters into them.
 
-A run may hold its frozen parameters in few bits, and its adapters have learned to fit
-these rounded values. So the adapters are added to the decoded kernels, and not to those
-of the pretrained model's files. The result is the model whose loss the run reported.
+A run may hold its frozen parameters in few bits. Adding the adapters to the decoded
+kernels gives the model whose loss the run reported. An export may first replace those
+kernels with the pretrained ones, for the reason that `original_base.py` gives.
 """
 
 from collections.abc import Mapping

@@ -45,7 +45,8 @@ def read_lines(path):
 
 def assert_weights(run, expected, atol=0.0):
     """Asserts that a run exports the expected tensors, and no others."""
-    diamond.export(run, "weights.safetensors")
+    # The recorded tensors are the run's own, also where it has quantized its base.
+    diamond.export(run, "weights.safetensors", merge_into="rounded")
     tensors = read_tensors(Path("weights.safetensors"))
     Path("weights.safetensors").unlink()
     assert tensors.keys() == expected.keys()

@@ -93,7 +93,7 @@ def record_run(keep, steps):
 
 
 def read_weights(run):
-    call(f"export {run} --to weights.safetensors")
+    call(f"export {run} --to weights.safetensors --merge-into rounded")
     tensors = read_tensors(Path("weights.safetensors"))
     Path("weights.safetensors").unlink()
     return {name: tensor.tolist() for name, tensor in tensors.items()}

@@ -64,6 +64,16 @@ def test_a_stored_run_opens(feature, copy_release, call_json):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("feature", ["0.5.0/nf4", "0.5.0/stages_nf4"])
+def test_a_stored_run_is_merged_into_its_original_weights(feature, copy_release):
+    copy_release(feature)
+    for target in None, "original":
+        diamond.export("run", f"{target}.safetensors", merge_into=target)
+    default, original = (x.read_bytes() for x in Path().glob("*.safetensors"))
+    assert default == original
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", FEATURES)
 def test_a_stopped_run_goes_on(feature, copy_release, call_json):
     expected = copy_release(feature)

@@ -46,10 +46,9 @@ from diamond.runtime.cli.plugin import plugins
 @click.option(
     "--merge-into",
     type=click.Choice(["rounded", "original"]),
-    default="rounded",
-    show_default=True,
     help="Add the adapters to the base as the run has rounded it, which gives the "
-    "run's loss, or to the pretrained files, for a model that will be quantized again.",
+    "run's loss until it is quantized again, or to the pretrained files, which is the "
+    "default if the run has quantized them.",
 )
 @options.member
 @plugins
@@ -59,7 +58,7 @@ def export(
     to: Path,
     adapter: bool,
     dtype: str | None,
-    merge_into: str,
+    merge_into: str | None,
     member: int | None,
     output_format: str,
 ) -> None:

@@ -111,11 +111,15 @@ def test_the_device_holds_the_base_as_the_run_did(dense):
 def test_adapters_say_how_their_base_was_rounded(dense, tmp_path):
     # The second export replaces the first.
     for name in ("a.safetensors", "a.safetensors", "peft"):
-        notes = []
-        export_weights(dense, tmp_path / name, adapter=True, note=notes.append)
-        assert "rounded to nf4" in notes[0]
+        export_weights(dense, tmp_path / name, adapter=True)
     files = tmp_path.rglob("*.safetensors")
     assert [read_metadata(file)["base"] for file in files] == ["nf4", "nf4"]
+
+
+def test_a_merge_says_if_it_has_no_original_weights(dense, tmp_path):
+    notes = []
+    export_weights(dense, tmp_path / "a.safetensors", note=notes.append)
+    assert "as the run has rounded them, since it has started neither" in notes[0]
 
 
 @pytest.mark.parametrize("use", [diamond.sample, diamond.predict])

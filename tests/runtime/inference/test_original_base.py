@@ -40,7 +40,7 @@ def test_the_update_is_added_to_the_pretrained_files(project, tmp_path):
     root, _ = project
     # The base is neither in the current folder nor in one above the run.
     run = shutil.copytree(root / "run", tmp_path / "run")
-    diamond.export(run, tmp_path / "merged", merge_into="original")
+    diamond.export(run, tmp_path / "merged")
     diamond.export(run, tmp_path / "peft", adapter=True)
     factors = read_tensors(tmp_path / "peft/adapter_model.safetensors")
     a, b = (factors[f"base_model.model.{UP}.lora_{x}.weight"] for x in "AB")
@@ -54,15 +54,17 @@ def test_the_update_is_added_to_the_pretrained_files(project, tmp_path):
 def test_the_export_and_the_next_run_say_what_rounding_does(project, target):
     root, scheme = project
     notes = []
-    export_weights(root / "run", root / target, merge_into=target, note=notes.append)
+    options = {"note": notes.append, "warn": notes.append}
+    export_weights(root / "run", root / target, merge_into=target, **options)
+    assert not notes
     second = replace(scheme, train=replace(scheme.train, pretrained=target))
     task = open_session(second, root, note=notes.append).task
     assert "seems to have" not in str(notes)  # Planning reads no weights.
     shapes = jax.eval_shape(task.init, jax.random.key(0))
     blank = jax.tree.map(lambda x: jax.device_put(np.zeros(x.shape, x.dtype)), shapes)
     task.load_weights(task.load_weights(blank))
-    advice = [note for note in notes if "--merge-into original" in note]
-    assert len(advice) == (2 if target == "rounded" else 0)
+    advice = [note for note in notes if "without `--merge-into rounded`" in note]
+    assert len(advice) == (1 if target == "rounded" else 0)
 
 
 def test_only_the_weights_that_the_run_began_with_are_used(project, tmp_path):
@@ -76,8 +78,32 @@ def test_only_the_weights_that_the_run_began_with_are_used(project, tmp_path):
     (root / "base/model.safetensors").unlink()
     with pytest.raises(DataError, match=r"original weights.*lacks `model"):
         diamond.export(root / "run", tmp_path / "a", merge_into="original")
+    with pytest.raises(DataError, match="`--merge-into rounded`"):
+        diamond.export(root / "run", tmp_path / "a")
+    assert not (tmp_path / "a").exists()
+    diamond.export(root / "run", tmp_path / "a", merge_into="rounded")
     with pytest.raises(SetupError, match="merges nothing"):
         diamond.export(root / "run", root / "a", adapter=True, merge_into="original")
+
+
+@pytest.mark.parametrize("base", ["int8", "fp8"])
+def test_a_file_of_weights_is_an_original_too(base, tmp_path):
+    def train(name, settings):
+        text = "model mlp { width = 8; layers = 1 }\ndata digits { batch = 4 }\n"
+        scheme, _ = load_text(f"{text}train {{ steps = 1; {settings} }}")
+        diamond.run(scheme, tmp_path / name, root=tmp_path, progress=False)
+        diamond.export(tmp_path / name, tmp_path / f"{name}.safetensors")
+        return read_tensors(tmp_path / f"{name}.safetensors")
+
+    original = train("first", "")
+    adapt = f'pretrained = "first.safetensors"; adapt = lora(rank = 2, base = {base})'
+    merged = train("second", f"{adapt}; optimizer = sgd(lr = 1e-30)")
+    assert read_run(tmp_path / "second").narrow
+    for name, tensor in original.items():
+        np.testing.assert_allclose(merged[name], tensor, atol=1e-20)
+    damage_tensor(tmp_path, "hidden.0.kernel", "first.safetensors")
+    with pytest.raises(SetupError, match=r"differs from .*`--merge-into rounded`"):
+        diamond.export(tmp_path / "second", tmp_path / "again.safetensors")
 
 
 def test_an_export_spares_the_adapters_that_its_run_started_from(project):

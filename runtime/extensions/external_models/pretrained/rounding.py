@@ -67,7 +67,7 @@ def add_rounding_check(
                     f"`{source}` seems to have a tuning that was merged into weights "
                     f"in {packing.format}, and `base = {packing.format}` rounds some "
                     "or all of it away: go on from its adapters with `lora(start = "
-                    "...)`, or export it again with `--merge-into original`"
+                    "...)`, or export it again without `--merge-into rounded`"
                 )
                 note(as_warning(warning))
                 break

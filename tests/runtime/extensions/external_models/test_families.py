@@ -82,10 +82,10 @@ def read_held_out_loss(run):
     return [x["evaluation"]["loss"] for x in records if "evaluation" in x][-1]
 
 
-def check_export(name, root, run):
+def check_export(name, root, run, **options):
     """Compares the whole export with the run's loss and with the download."""
     download, tuned = root / "download", root / "tuned"
-    diamond.export(run, tuned)
+    diamond.export(run, tuned, **options)
     loss = read_held_out_loss(run)
     assert compute_loss(load(name, tuned)) == pytest.approx(loss, abs=1e-4)
     assert compute_loss(load(name, download)) > loss + 0.1
@@ -124,7 +124,10 @@ def test_a_family_is_served_in_nf4_and_exported(name, tmp_path, monkeypatch):
     for path in tmp_path.glob("*.jsonl"):
         shutil.copy(path, tmp_path / "site0")
     study.train()
-    check_export(name, tmp_path, study.run_dir)
+    check_export(name, tmp_path, study.run_dir, merge_into="rounded")
     # `peft` adds the adapters to the download, which is not rounded to four bits.
     adapted = compute_adapted_loss(name, tmp_path, study.run_dir)
     assert 1e-4 < abs(adapted - read_held_out_loss(study.run_dir)) < 0.2
+    diamond.export(study.run_dir, tmp_path / "default")
+    merged = compute_loss(load(name, tmp_path / "default"))
+    assert merged == pytest.approx(adapted, abs=1e-4)

@@ -75,7 +75,7 @@ def test_a_friend_exports_what_the_coordinator_does(tmp_path, monkeypatch, capsy
         compare_exports("peft", adapter=True)
         assert not hub.downloads
         compare_exports("tuned")
-        compare_exports("tuned", merge_into="original")
+        compare_exports("tuned", merge_into="rounded")
     assert summarize_audit(group.site_dir(1))["sent"]["send model"]["messages"] == 1
     print_next_steps(group.site_dir(1))
     assert f"export {group.site_dir(1)} --adapter" in capsys.readouterr().err
