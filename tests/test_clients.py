@@ -17,6 +17,7 @@ import diamond
 from diamond.compiler.plan.cohort import COHORT
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
+from diamond.dsl.vocabulary.evaluation import is_lower_better
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.data.dataset import no_log
 from diamond.runtime.core.data.sites.clients import follow_rounds
@@ -253,6 +254,43 @@ def test_a_method_equals_its_loop(name, num_clients, size, tmp_path):
             assert_close(own, list(heads[:7]))
 
 
+@pytest.mark.fast_cases("mesh-3", "reference-3")
+@pytest.mark.parametrize("size", [1, 3])
+@pytest.mark.parametrize("engine", ["mesh", "reference"])
+def test_each_client_is_judged_by_its_own_model(engine, size, tmp_path):
+    scheme, parts = make_run(
+        "consistency = own_heads", num_clients=13, size=size, steps="3 rounds"
+    )
+    # The last client has no held-out rows, and three rounds never draw some others.
+    held_out = make_examples(12)
+    options = {"partition": diamond.ByColumn("owner"), "sites": size, "clients": 13}
+    parts["data"] = diamond.dataset(
+        make_examples(13), batch=size * BATCH, held_out=held_out, **options
+    )
+    best = diamond.Best(metric="own_worst_tenth_loss")
+    scheme = replace(scheme, train=replace(scheme.train, keep=best, evaluate=3))
+    result = diamond.run(scheme, tmp_path, engine=engine, progress=False, **parts)
+
+    rounds = read_rounds(follow_rounds(parts["data"].flat, scheme), 9, 3)
+    model, heads = train_by_hand(
+        "heads", rounds, np.ones(13), is_weighted=False, epochs=0
+    )
+    x, y, owners = (held_out[name] for name in ("x", "y", "owner"))
+    errors = x[:, :2] @ model[:2] + (x[:, 2:] * heads[owners]).sum(axis=1) - y
+    by_client = np.bincount(owners, errors**2 / 2) / np.bincount(owners)
+    expected = {
+        "own_loss": np.mean(errors**2 / 2),
+        "own_spread_loss": by_client.std(),
+        "own_worst_tenth_loss": np.sort(by_client)[-2:].mean(),
+    }
+    assert {name: result.metrics[name] for name in expected} == pytest.approx(expected)
+    assert result.best_metrics[best.metric] <= result.metrics[best.metric]
+    assert not result.sites
+    names = "own_spread_accuracy", "own_worst_tenth_mse", "own_worst_tenth_neg_mse"
+    directions = [is_lower_better(diamond.Best(metric=name)) for name in names]
+    assert directions == [True, True, False]
+
+
 CNN = (
     "model resnet { channels = 4; stages = 1; blocks = 1 }\ndata digits { batch = 12 }"
 )
@@ -310,6 +348,21 @@ def test_a_scheme_is_certified_and_equals_the_reference(name, tmp_path):
         results.append(engine.evaluate(state, session.data.held_out())["loss"])
         results.append(engine.member_params(state, 0))
     assert_close(results[:2], results[2:])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "inner", ["", ZERO, "replicas over chip { }"], ids=["alone", "zero", "inner"]
+)
+def test_both_engines_report_own_statistics_amid_a_round(inner, tmp_path):
+    train = "steps = 8; average = ema"
+    scheme = load(**CASES["fedbn"], inner=inner, train=train)
+    mesh, reference = (
+        diamond.run(scheme, tmp_path / engine, engine=engine, progress=False).metrics
+        for engine in ("mesh", "reference")
+    )
+    assert mesh["own_loss"] != pytest.approx(mesh["loss"])
+    assert mesh == pytest.approx(reference)
 
 
 @pytest.mark.filterwarnings("ignore:D063")
@@ -422,6 +475,16 @@ def test_a_loop_of_ones_own_must_pass_the_batch_of_its_step():
         program.step(state, {name: data.batch_at(0)[name] for name in "xy"})
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:D221", "ignore:messages over")
+def test_a_common_model_is_judged_by_client_on_request():
+    scheme = load("local(every = 2)", train="steps = 2")
+    comparison = diamond.compare(scheme, metric="own_loss", seeds=1, progress=False)
+    [row] = comparison.evaluations
+    assert row["own_loss"] == pytest.approx(row["loss"])
+    assert row["own_worst_tenth_accuracy"] < row["own_accuracy"]
+
+
 @pytest.mark.filterwarnings("ignore:D221", "ignore:messages over")
 def test_methods_are_compared_on_the_same_clients_at_the_ends_of_rounds():
     scheme = load("own_scaffold(every = 2)", train="steps = 2")
@@ -432,8 +495,6 @@ def test_methods_are_compared_on_the_same_clients_at_the_ends_of_rounds():
     assert [x["round"] for x in table] == [1, 2, 3] * 2
     assert [x["step"] for x in table] == [2, 4, 6, 50, 100, 150]
     assert not any(name.startswith("own_") for name in table[0])
-    with pytest.raises(InvalidSchemeError, match="not `own_loss`"):
-        diamond.compare(scheme, metric="own_loss", seeds=1, progress=False)
     changed, _ = load_text(emit_scheme(scheme), overrides=["replicas.site=fedavg"])
     assert changed.replicas[0].clients == 5
 

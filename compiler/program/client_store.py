@@ -75,6 +75,11 @@ class ClientStore:
             if is_own and shape.size
         }
 
+    @cached_property
+    def own_weights(self) -> list[str]:
+        """The paths of the stored arrays that are part of a client's model."""
+        return [x for x in self.own_leaves if x.startswith(("params.", "variables."))]
+
     @property
     def shapes(self) -> Rules:
         """The entries as `ShapeDtypeStruct`s on the host."""
@@ -144,13 +149,12 @@ class ClientStore:
                 f"there is no client {client!r}: choose a `member` from 0 to "
                 f"{self._axis.clients - 1}"
             )
-        paths = [x for x in self.own_leaves if x.startswith(("params.", "variables."))]
-        if not paths:
+        if not self.own_weights:
             return state
         store = state.rules[CLIENTS_KEY]
         loaded = store.loaded.tolist()
         leaves, treedef = jax.tree.flatten(state.arrays)
-        for path in paths:
+        for path in self.own_weights:
             position, _ = self.own_leaves[path]
             x = leaves[position]
             own = (

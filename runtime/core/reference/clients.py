@@ -104,6 +104,39 @@ def load_clients(axis: ReplicaAxis, state: ReferenceState) -> ReferenceState:
     )
 
 
+def list_own_weights(axis: ReplicaAxis, state: ReferenceState) -> list[int]:
+    """Returns the positions of the stored leaves that are part of a client's model."""
+    if state.clients is None:
+        return []
+    params, *others, _ = _read_member(axis, state, 0)
+    start = len(jax.tree.leaves(params))
+    between = range(start, start + len(jax.tree.leaves(others)))
+    return [x for x in map(int, state.clients.leaves) if x not in between]
+
+
+def focus(axis: ReplicaAxis, state: ReferenceState, client: int) -> ReferenceState:
+    """Returns a state in which the mean of the members is one client's model."""
+    if state.clients is None or not (positions := list_own_weights(axis, state)):
+        return state
+    own = {x: state.clients.leaves[str(x)][client] for x in positions}
+    members = [_read_member(axis, state, i) for i in range(axis.num_members)]
+    for member, tree in enumerate(members):
+        # The store is out of date for a client that a member holds.
+        if state.clients.loaded[axis.get_rank(member)] == client:
+            leaves = jax.tree.leaves(tree)
+            own = {x: leaves[x] for x in positions}
+
+    def substitute(tree: Any) -> Any:
+        leaves, treedef = jax.tree.flatten(tree)
+        return treedef.unflatten(own.get(i, x) for i, x in enumerate(leaves))
+
+    params, *_, variables = zip(*map(substitute, members), strict=True)
+    # A running average would mix the own parameters of all clients.
+    return state._replace(
+        params=params, variables=state.variables and variables, averages=()
+    )
+
+
 def undo_idle_steps(
     axis: ReplicaAxis, is_training: list[int], old: ReferenceState, new: ReferenceState
 ) -> ReferenceState:

@@ -348,6 +348,18 @@ class ReferenceEngine:
         measure = partial(jax_ops.cached_jit(self.task.measure), model)
         return self._measure_examples(measure, batch)
 
+    def has_personal_clients(self, state: ReferenceState) -> bool:
+        """Returns whether drawn clients keep weights of their own."""
+        return bool(state.clients and clients.list_own_weights(self.axes[0], state))
+
+    def measure_client(
+        self, state: ReferenceState, client: int, batch: Batch
+    ) -> dict[str, Any]:
+        """Returns the metrics of each example under a drawn client's own model."""
+        model = self.params(clients.focus(self.axes[0], state, client))
+        measure = partial(jax_ops.cached_jit(self.task.measure), model)
+        return self._measure_examples(measure, batch)
+
     def measure_distance(self, state: ReferenceState) -> float:
         """Returns the root of the members' mean squared distance from their mean."""
         trees = (self._read_evaluated(state, i) for i in range(self.num_members))

@@ -143,7 +143,10 @@ class MeshEngine(Backend):
         replicas = partial(
             open_compiled_replicas, program, state, is_private=is_private
         )
-        return further.add(evaluation, int(state.step), examples, replicas)
+        is_personal = bool(program.executables.clients.own_weights)
+        return further.add(
+            evaluation, int(state.step), examples, replicas, is_personal=is_personal
+        )
 
     def _find_equal_axis(self, state: State) -> str | None:
         """Returns the mesh axis of the sites if their models are now equal, or None.
@@ -311,8 +314,15 @@ class NumpyEngine(Backend):
         if further.needs_distance(int(state.step)):
             distance = self.core.measure_distance(state)
             evaluation.overall.setdefault(REPLICA_DISTANCE, distance)
-        measure = partial(self.core.measure_member, state)
-        return further.add(evaluation, int(state.step), examples, lambda: measure)
+        core = self.core
+        measure = core.measure_client if further.draws_clients else core.measure_member
+        return further.add(
+            evaluation,
+            int(state.step),
+            examples,
+            lambda: partial(measure, state),
+            is_personal=core.has_personal_clients(state),
+        )
 
     def stack_optimizers(self, state: ReferenceState) -> Any:
         shape = self.core.num_models, -1

@@ -122,7 +122,11 @@ class ClientDataset(SiteDataset):
 
     def held_out_by_site(self) -> tuple[Integers, ...]:
         """Returns no rows unless each replica stays one client, which is a site."""
-        return super().held_out_by_site() if len(self.counts) == self.num_drawn else ()
+        return self.held_out_by_client() if len(self.counts) == self.num_drawn else ()
+
+    def held_out_by_client(self) -> tuple[Integers, ...]:
+        """Returns each client's row indices in `held_out()`."""
+        return super().held_out_by_site()
 
     def example_shapes(self) -> dict[str, jax.ShapeDtypeStruct]:
         """Returns the shapes and dtypes of a global batch."""

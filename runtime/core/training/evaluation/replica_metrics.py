@@ -5,17 +5,20 @@ An evaluation judges the mean of all replicas. Where they may differ, it also re
 - `replica_distance`, the root of the replicas' mean squared distance from that mean;
 - `own_loss`, `own_accuracy` and so on, the metrics of each replica's own model on its
   own site's held-out rows. The mean of personal models can be useless while each of
-  them is good.
+  them is good. If the replicas train for drawn clients, the models and the rows are
+  those of all clients, and `own_spread_loss` and `own_worst_tenth_loss` take the place
+  of a list of sites.
 
 Both tell more about a site than the mean does. So neither is computed under `privacy`,
 a policy or masks, nor by the actor engine and `serve`, whose replicas never meet.
 """
 
 import itertools
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import jax
@@ -28,10 +31,18 @@ from diamond.compiler.program.batches import pad_examples
 from diamond.compiler.program.consolidation import Reduction
 from diamond.compiler.program.evaluation import count_site_rows, measure_examples
 from diamond.compiler.program.program import Program
+from diamond.compiler.step.stacker import separate_leaves
 from diamond.compiler.step.state import State
 from diamond.compiler.step.task import PREDICTED
 from diamond.dsl.vocabulary import Scheme
-from diamond.dsl.vocabulary.evaluation import OWN, REPLICA_DISTANCE
+from diamond.dsl.vocabulary.evaluation import (
+    OWN,
+    OWN_SPREAD,
+    OWN_WORST_TENTH,
+    REPLICA_DISTANCE,
+    Best,
+    is_lower_better,
+)
 from diamond.dsl.vocabulary.queries.clients import count_data_holders
 from diamond.dsl.vocabulary.queries.roles import (
     count_sites,
@@ -42,6 +53,7 @@ from diamond.dsl.vocabulary.queries.roles import (
 from diamond.runtime.core.data import Batch
 from diamond.runtime.core.data.python.user_datasets import count_held_out
 from diamond.runtime.core.data.sampling import Integers
+from diamond.runtime.core.data.sites.clients import ClientDataset
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.tasks.metrics import list_mean_metrics
 from diamond.runtime.core.training.engine import Evaluation, as_misfit
@@ -67,8 +79,11 @@ def assign_rows(session: Session) -> list[Assignment]:
 
     Each evaluates those of its site, or all rows if the data has no sites. One replica
     stands for all that always equal it. A site of another process may have no rows.
+    Drawn clients take the place of both the replicas and the sites.
     """
     scheme, data = session.scheme, session.data
+    if isinstance(data, ClientDataset) and _draws_clients(scheme):
+        return [Assignment(i, i, x) for i, x in enumerate(data.held_out_by_client())]
     axes = [axis for axis in make_mesh_axes(scheme) if axis.holds_replicas]
     site_axis, site_dim = find_site_axis(scheme), None
     if isinstance(data, SiteDataset) and site_axis and session.has_sites:
@@ -83,6 +98,10 @@ def assign_rows(session: Session) -> list[Assignment]:
             site = 0 if site_dim is None else ranks[site_dim]
             assignments.append(Assignment(member, site, rows[site]))
     return assignments
+
+
+def _draws_clients(scheme: Scheme) -> bool:
+    return count_data_holders(scheme) > count_sites(scheme)
 
 
 def _list_loose_axes(scheme: Scheme) -> list[MeshAxis]:
@@ -105,10 +124,16 @@ class ReplicaMetrics:
     has_own: bool
     repeats_own: bool
 
+    @property
+    def draws_clients(self) -> bool:
+        """Whether the own models are those of clients, who outnumber the replicas."""
+        return _draws_clients(self.session.scheme)
+
     def list_names(self) -> list[str]:
         """Lists the names that are added to an evaluation's overall metrics."""
-        own = [OWN + name for name in self._mean_names] if self.has_own else []
-        return own + [REPLICA_DISTANCE] * self.has_distance
+        prefixes = [OWN, OWN_SPREAD, OWN_WORST_TENTH] if self.draws_clients else [OWN]
+        own = [prefix + name for prefix in prefixes for name in self._mean_names]
+        return own * self.has_own + [REPLICA_DISTANCE] * self.has_distance
 
     def needs_distance(self, step: int) -> bool:
         """Returns whether the backend has to measure `replica_distance` at a step."""
@@ -120,6 +145,8 @@ class ReplicaMetrics:
         step: int,
         examples: Batch,
         open_replicas: Callable[[], MeasureReplica],
+        *,
+        is_personal: bool,
     ) -> Evaluation:
         """Completes the evaluation of the mean. All processes call this together.
 
@@ -128,18 +155,24 @@ class ReplicaMetrics:
             step: The number of steps taken.
             examples: The held-out examples of this process.
             open_replicas: Is called only if the replicas have to be evaluated.
+            is_personal: Whether drawn clients keep weights of their own.
         """
         overall, sites = evaluation
         own = Evaluation({})
+        if self.has_distance and self._are_equal(step):
+            overall = overall | {REPLICA_DISTANCE: 0.0}
+        if self.draws_clients:
+            if self.repeats_own or (self.has_own and is_personal):
+                own = self._evaluate_own(examples, open_replicas())
+                summary = _summarize_clients(own.per_site)
+                overall = _join_own(overall, own.overall) | summary
+            return Evaluation(overall, sites)
         if self._are_equal(step):
-            if self.has_distance:
-                overall = overall | {REPLICA_DISTANCE: 0.0}
             if self.repeats_own:
                 means = {name: overall[name] for name in self._mean_names}
                 own = Evaluation(means, sites)
         elif self.has_own:
-            with as_misfit("the held-out examples"):
-                own = self._evaluate_own(examples, open_replicas())
+            own = self._evaluate_own(examples, open_replicas())
         by_site = itertools.chain(own.per_site, itertools.repeat({}))
         sites = list(map(_join_own, sites, by_site))
         return Evaluation(_join_own(overall, own.overall), sites)
@@ -164,7 +197,8 @@ class ReplicaMetrics:
         local: list[tuple[Metrics, int] | None] = []
         for member, _, rows in assignments:
             own = {name: array[rows] for name, array in examples.items()}
-            values = measure(member, own) if len(rows) else None
+            with as_misfit("the held-out examples"):
+                values = measure(member, own) if len(rows) else None
             local.append(None if values is None else (_sum_values(values), len(rows)))
         totals = [Counter[str]() for _ in range(assignments[-1].site + 1)]
         counts = [0] * len(totals)
@@ -181,6 +215,21 @@ class ReplicaMetrics:
 def _sum_values(values: dict[str, Any]) -> Metrics:
     names = (name for name in values if name != PREDICTED)
     return {name: float(values[name].sum(dtype=np.float64)) for name in names}
+
+
+def _summarize_clients(by_client: Iterable[Metrics]) -> Metrics:
+    """Returns each metric's spread and worst tenth. Clients with rows count equally."""
+    clients = [metrics for metrics in by_client if metrics]
+    spreads, tails = {}, {}
+    for name in clients[0] if clients else ():
+        values = np.array([metrics[name] for metrics in clients])
+        sign = 1 if is_lower_better(Best(metric=name)) else -1
+        # NaN sorts last, and so counts as the worst.
+        worst = np.sort(sign * values)[-math.ceil(len(values) / 10) :]
+        with np.errstate(invalid="ignore", over="ignore"):
+            spreads[OWN_SPREAD + name] = float(values.std())
+            tails[OWN_WORST_TENTH + name] = float((sign * worst).mean())
+    return spreads | tails
 
 
 def _join_own(metrics: Metrics, own: Metrics) -> Metrics:
@@ -213,15 +262,17 @@ def choose_replica_metrics(
     names = {*asked, *(criterion.metric for criterion in criteria)}
     is_own_asked = any(name.startswith(OWN) for name in names)
     may_differ = bool(_list_loose_axes(scheme))
-    if not (may_differ or is_own_asked or REPLICA_DISTANCE in names):
+    is_asked = is_own_asked or REPLICA_DISTANCE in names
+    if not (may_differ or is_asked or _draws_clients(scheme)):
         return None
     # If no two replicas share their rows, the own metrics only double the work.
     sites = [each.site for each in assign_rows(session)]
     is_cheap = len(set(sites)) == len(sites)
     # A loss that couples the examples of a batch has no value for a site's rows alone.
     has_own = (is_own_asked or is_cheap) and not session.task.is_joint
-    # The replicas hold only a few of the clients, whose models would stand for all.
-    has_own = has_own and count_data_holders(scheme) == count_sites(scheme)
+    # Such an optimizer would complete a client's weights with another client's state.
+    if _draws_clients(scheme) and session.task.optimizer_traits.has_eval_params:
+        has_own = False
     return ReplicaMetrics(
         session,
         has_distance=may_differ or REPLICA_DISTANCE in names,
@@ -238,6 +289,8 @@ def open_compiled_replicas(
     With `is_private`, neither examples nor weights leave a process.
     """
     plan, task, executables = program.plan, program.task, program.executables
+    if executables.clients.is_drawn:
+        return partial(_measure_client, program, separate_leaves(state))
 
     def measure_on_mesh(member: int, examples: Batch) -> dict[str, Any]:
         how = Reduction(keeps_dims=True, replica=locate_replica(plan.axes, member))
@@ -265,6 +318,15 @@ def open_compiled_replicas(
         return values
 
     return measure_locally
+
+
+def _measure_client(
+    program: Program, state: State, client: int, examples: Batch
+) -> dict[str, Any]:
+    executables = program.executables
+    focused = executables.clients.focus(state, client)
+    params = executables.reduce_replicas(focused, Reduction(keeps_dims=True)).model
+    return measure_examples(program.task, executables, params, examples)
 
 
 def _split_rows(examples: Batch, size: int, *, pads: bool) -> Iterator[Batch]:
