@@ -213,7 +213,9 @@ def test_a_metric_from_python_ranks_the_members(engine, tmp_path) -> None:
         scores.append(float(outputs.std()) if len(scores) >= 4 else np.nan)
         return scores[-1]
 
-    scheme = _scheme("parallelism.member.metric=spread")
+    scheme = _scheme(
+        "parallelism.member.metric=spread", "parallelism.member.better=higher"
+    )
     result = diamond.run(scheme, tmp_path, engine=engine, metrics={"spread": spread})
     assert len(set(scores[-4:])) == 4
     assert result.metrics["spread"] == max(scores[-4:])

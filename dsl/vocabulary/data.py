@@ -113,7 +113,7 @@ class Text(Term):
     mark, and may be compressed with gzip, bzip2, xz or Zstandard. In JSON Lines,
     Parquet and Arrow, each record is a document. The same holds for other JSON and for
     CSV if `field` is set, or if their records have a field `text`. Records without text
-    are left out and counted.
+    are left out and counted. If that is most of them, it needs `invalid = drop`.
 
     A pattern may list names, as `{web,code}/*.txt` does, or have a range such as
     `{00..99}`. It may also be a prefix of Megatron's, or a folder of `save_to_disk`.
@@ -296,6 +296,12 @@ class Arrays(Term):
     )
     held_out: float | str = _held_out_arg(0.1, alternative="a .npz file")
     partition: Partition | None = _partition_arg()
+    classes: int | None = arg(
+        "number of classes or tokens; by default, one more than the highest",
+        default=None,
+        minimum=1,
+        maximum=2**24,
+    )
 
 
 @record

@@ -8,6 +8,7 @@ from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.corpus import store
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.failures import DataError
 
 # Up to this share of each kind of document is taken to merely mention the separator.
 # The share of plain files is lower, since one of them may be much of the corpus.
@@ -23,6 +24,9 @@ def report_cases(
     other. The model cannot tell a separator inside a document from one at its end. If a
     few documents mention it, only they are cut in two. If many have it, it is part of
     their form, as between a question and its answer, and attention is not cut at all.
+
+    Raises:
+        DataError: If most records have no text, unless the scheme accepts that.
     """
     log, cases = options.log, store.merge_tallies(shards)
     if case := cases.get("bytes"):
@@ -33,7 +37,13 @@ def report_cases(
         fact = f"left out {case[0]:,} of {total:,} records without text"
         note = f"{fact} (first: {case[1]}, {case[2]})"
         # If most records lack text, they probably have it in another field.
-        log(as_warning(note) if 2 * case[0] > total else note)
+        if 2 * case[0] > total and config.invalid != "drop":
+            raise DataError(
+                f"{case[0]:,} of {total:,} records have no text (first: {case[1]}, "
+                f"{case[2]}): name the `field` that has it, or set `invalid = drop` to "
+                "leave them out"
+            )
+        log(note)
     if case := cases.get("invalid"):
         count = format_count(case[0], "broken record")
         log(as_warning(f"left out {count} (first: {case[1]}, {case[2]})"))

@@ -117,7 +117,11 @@ def test_other_json_is_learned_whole_with_a_warning(tmp_path, text):
     assert "is learned as it is written" in note
 
 
-def test_the_loss_of_most_records_is_a_warning(tmp_path):
+def test_the_loss_of_most_records_must_be_written_down(tmp_path):
     lines = '{"text": "some text"}\n' + write_lines("a", "b")
-    _, notes = open_file(tmp_path, "a.jsonl", lines)
-    assert notes[0].startswith("warning: left out 2 of 3 records without text")
+    with pytest.raises(
+        DataError, match=r"2 of 3 records have no text .*invalid = drop"
+    ):
+        open_file(tmp_path, "a.jsonl", lines)
+    _, notes = open_file(tmp_path, "a.jsonl", lines, invalid="drop")
+    assert notes[0].startswith("left out 2 of 3 records without text")
