@@ -143,7 +143,9 @@ def codec[Function: Callable[..., Any]](function: Function) -> Function:
     Args:
         function: Returns two pure JAX functions. `encode(blocks, key)` maps
             `[n, block]` values and a random key to the payload, which is a tree of
-            arrays with n rows. `decode(payload)` maps any of those rows back to blocks.
+            arrays with n rows. With a third parameter `counts`, it also gets the number
+            of real values before each block's padding, as `[n, 1]`. `decode(payload)`
+            maps any of those rows back to blocks.
             The parameters of `function` become settings. Every codec has `block` (256),
             `feedback` (true) and `exclude`, and may declare them with other defaults.
 

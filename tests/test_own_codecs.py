@@ -18,12 +18,14 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.core.reference import ReferenceEngine, noise
+from diamond.runtime.core.reference.compression.own import round_trip_tokens
 from diamond.runtime.core.tasks.user_code.digests import (
     Likeness,
     compare_code,
     digest_code,
 )
 from diamond.runtime.core.tasks.user_code.user_codec import (
+    check_own_codecs,
     describe_own_codecs,
     list_codec_code,
 )
@@ -115,6 +117,95 @@ def test_the_engines_agree_and_the_bytes_are_certified(clauses):
 def test_the_engines_agree_on_a_transformer(clauses, train):
     train = f"precision = fp64; {train}"
     assert_engines_agree(load(clauses, size=2, train=train, model=TRANSFORMER))
+
+
+def define_scaled_signs(is_random=False):
+    @diamond.codec
+    def scaled(block: int = 16):
+        def encode(blocks, key, counts):
+            is_real = jnp.arange(block) < counts
+            scales = jnp.abs(blocks).mean(axis=1, keepdims=True, where=is_real)
+            if is_random:
+                scales *= jax.random.uniform(key, scales.shape, minval=0.9)
+            return blocks >= 0, scales
+
+        return encode, lambda payload: jnp.where(payload[0], 1, -1) * payload[1]
+
+
+def test_a_codec_that_counts_its_values_equals_the_built_in_sign():
+    define_scaled_signs()
+
+    def train(codec):
+        clauses = f"compression = {codec}(block = 16)"
+        program = diamond.compile(
+            load(clauses, model=""),
+            model=lambda rngs: {"w": jnp.zeros((5, 7))},
+            loss=lambda model, batch: jnp.mean((model["w"] - batch["x"]) ** 2),
+            batch=batch,
+        )
+        state = program.init(jax.random.key(0))
+        for _ in range(3):
+            state, _ = program.step(state, batch)
+        return jax.tree.leaves(program.member_params(state, 0))
+
+    batch = {"x": np.random.default_rng(0).standard_normal((3, 5, 7), np.float32)}
+    np.testing.assert_allclose(train("scaled"), train("sign"), rtol=0, atol=1e-7)
+
+
+def test_the_last_block_of_a_token_has_its_own_count():
+    define_scaled_signs()
+    x, term = jnp.full((3, 20), -2.0), diamond.Scaled()
+    message = encode_message(term, x, is_gradient=False)
+    assert (decode_message(term, message, x, is_gradient=False) == x).all()
+    assert (round_trip_tokens(term, x) == x).all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("clauses", "is_random"),
+    [
+        ("compression = scaled", False),
+        ("compression = scaled; centralization = gossip", False),
+        ("compression = scaled(feedback = false); centralization = gossip", False),
+        ("compression = scaled; centralization = parameter_server(shards = 2)", False),
+        ("compression = scaled; centralization = parameter_server(shards = 2)", True),
+        ("zero(stage = 2, compression = scaled(block = 7)) over site", False),
+    ],
+)
+def test_the_engines_agree_on_the_counts(clauses, is_random):
+    define_scaled_signs(is_random)
+    assert_engines_agree(load(clauses, train="precision = fp64"))
+
+
+def send_signs(find_scale):
+    return lambda x, key: jnp.sign(x) * find_scale(jnp.abs(x), axis=1, keepdims=True)
+
+
+def send_range(x, key):
+    low, high = x.min(axis=1, keepdims=True), x.max(axis=1, keepdims=True)
+    step = jnp.where(high > low, high - low, 1) / 255
+    return low + step * jnp.round((x - low) / step)
+
+
+@pytest.mark.parametrize(
+    "encode",
+    [
+        send_signs(jnp.mean),
+        send_signs(jnp.median),
+        send_range,
+        lambda x, key: 0.1 * send_signs(jnp.mean)(x, key),
+    ],
+    ids=["mean", "median", "range", "damped mean"],
+)
+def test_a_codec_that_takes_padding_for_values_is_refused(encode):
+    define(encode)
+    with pytest.raises(ValueError, match=r"zeros that pad .*`encode\(.*counts\)`"):
+        check_own_codecs(load("compression = mine(block = 32)"))
+
+
+def test_a_codec_that_padding_does_not_harm_needs_no_counts():
+    define(send_signs(jnp.max))
+    check_own_codecs(load("compression = mine"))
 
 
 def round_int8(blocks, uniform):

@@ -4,9 +4,13 @@ The user's `encode` maps `[n, block]` values to a *payload*, which is any tree o
 with a row for each block, and `decode` maps it back. This module checks their shapes
 and types whenever they are traced, and flattens the payload into vectors of the types
 that collectives carry. Padding, feedback and routes are then those of `int8`.
+
+As under `sign`, padding decodes to zero whatever `decode` makes of it. An `encode` with
+a parameter `counts` is also told how many values of each block are real.
 """
 
 import functools
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -34,8 +38,15 @@ def make_own_codec(term: PluginCodec) -> Codec:
     """
     encode_blocks, decode_blocks = _call_factory(term)
 
-    def make_payload(blocks: jax.Array, key: jax.Array) -> Payload:
-        payload = _call(term, "encode", encode_blocks, blocks=blocks, key=key)
+    def make_payload(
+        blocks: jax.Array, key: jax.Array, counts: jax.Array | None = None
+    ) -> Payload:
+        function = encode_blocks
+        if _takes_counts(function):
+            if counts is None:
+                counts = jnp.full(len(blocks), term.block, jnp.int32)
+            function = functools.partial(function, counts=counts[:, None])
+        payload = _call(term, "encode", function, blocks=blocks, key=key)
         _check_payload(term, payload, blocks)
         return jax.tree.map(jnp.asarray, payload)
 
@@ -46,9 +57,18 @@ def make_own_codec(term: PluginCodec) -> Codec:
         key = jax.eval_shape(_make_jax_key, None)
         return jax.make_jaxpr(make_payload, return_shape=True)(blocks, key)
 
-    def encode(vector: jax.Array, key: jax.Array | None) -> list[jax.Array]:
+    def clear_padding(blocks: jax.Array, counts: jax.Array | None) -> jax.Array:
+        if counts is None:
+            return blocks
+        return jnp.where(jnp.arange(term.block) < counts[:, None], blocks, 0)
+
+    def encode(
+        vector: jax.Array, key: jax.Array | None, counts: jax.Array | None = None
+    ) -> list[jax.Array]:
         blocks = vector.reshape(-1, term.block).astype(_widen(vector.dtype))
-        payload = make_payload(blocks, _make_jax_key(key))
+        payload = make_payload(
+            clear_padding(blocks, counts), _make_jax_key(key), counts
+        )
         _, layout = trace(blocks.dtype)
         if _describe_rows(payload) != _describe_rows(layout):
             raise make_codec_error(
@@ -59,25 +79,46 @@ def make_own_codec(term: PluginCodec) -> Codec:
             )
         return [_to_wire(array) for array in jax.tree.leaves(payload)]
 
-    def decode(vectors: list[jax.Array], dtype: DTypeLike) -> jax.Array:
+    def decode(
+        vectors: list[jax.Array], dtype: DTypeLike, counts: jax.Array | None = None
+    ) -> jax.Array:
         _, layout = trace(_widen(dtype))
         shapes, treedef = jax.tree.flatten(layout)
         arrays = [_from_wire(x, like) for x, like in zip(vectors, shapes, strict=True)]
         payload = jax.tree.unflatten(treedef, arrays)
         blocks = _call(term, "decode", decode_blocks, payload=payload)
         _check_decoded(term, blocks, num_blocks=len(arrays[0]))
-        return jnp.asarray(blocks, dtype).reshape(-1)
+        # Other values in the padding would return to `encode` through the residual.
+        return clear_padding(jnp.asarray(blocks, dtype), counts).reshape(-1)
+
+    def with_counts(counts: jax.Array) -> Codec:
+        return codec._replace(
+            encode=functools.partial(encode, counts=counts),
+            decode=functools.partial(decode, counts=counts),
+        )
 
     traced, _ = trace(jnp.dtype(jnp.float32))
     _, key = traced.jaxpr.invars
-    return Codec(
+    codec = Codec(
         encode=encode,
         decode=decode,
         block=term.block,
         equation=f"C(v) = decode(encode(v)) of the plugin, in blocks of {term.block}",
         feedback=term.feedback,
         is_random=any(x is key for each in traced.jaxpr.eqns for x in each.invars),
+        with_counts=with_counts,
     )
+    return codec
+
+
+def is_told_of_padding(term: PluginCodec) -> bool:
+    """Returns whether a codec's `encode` asks for the number of real values."""
+    encode_blocks, _ = _call_factory(term)
+    return _takes_counts(encode_blocks)
+
+
+def _takes_counts(encode: Callable[..., Any]) -> bool:
+    return "counts" in inspect.signature(encode).parameters
 
 
 def make_codec_error(term: PluginCodec, problem: str) -> ValueError:

@@ -69,11 +69,17 @@ from diamond.compiler.exchange.contract import (
     keep_state,
     map_leaves,
 )
-from diamond.compiler.exchange.payloads.bucket import ravel
+from diamond.compiler.exchange.payloads.bucket import (
+    get_leaf_shapes,
+    make_bucket,
+    ravel,
+)
 from diamond.compiler.exchange.payloads.compressed_mean import (
     average_payloads,
+    find_block_counts,
     increment_count,
     make_rounding_key,
+    with_block_counts,
 )
 from diamond.compiler.exchange.payloads.per_tensor import average_in_one_message
 from diamond.compiler.exchange.payloads.uncompressed import (
@@ -234,6 +240,8 @@ def _mix_encoded(
     if not jax.tree.leaves(values):
         return values
     vector, unravel = ravel(values, block=codec.block)
+    bucket = make_bucket(get_leaf_shapes(values), block=codec.block)
+    codec = with_block_counts(codec, find_block_counts(codec, bucket))
     dtype = vector.dtype
     payload = codec.encode(vector, key)
     decoded = codec.decode(payload, dtype)

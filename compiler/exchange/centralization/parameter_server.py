@@ -164,6 +164,7 @@ def parameter_server(
         residual: jax.Array | None,
         values: Leaves,
         group: LeafGroup,
+        counts: jax.Array | None,
         num_rounds: jax.Array | None,
     ) -> tuple[Payload, jax.Array | None]:
         """Like `encode_with_residual`, but rounds each leaf with a separate key.
@@ -174,16 +175,22 @@ def parameter_server(
         assert num_rounds is not None
         compensated = vector if residual is None else vector + residual
         sizes = [round_up(values[i].size, group.block) for i in group.indices]
-        leaves = jnp.split(compensated, list(itertools.accumulate(sizes[:-1])))
+        starts = list(itertools.accumulate(sizes[:-1]))
+        leaves = jnp.split(compensated, starts)
+        codecs = [codec] * len(leaves)
+        if counts is not None:
+            by_leaf = jnp.split(counts, [start // codec.block for start in starts])
+            codecs = [with_block_counts(codec, each) for each in by_leaf]
         seed = wire.derive_seed(Stream.ROUNDING)
         payloads = [
-            codec.encode(leaf, make_key(fold_in(seed, i), num_rounds, wire.rank()))
-            for i, leaf in zip(group.indices, leaves, strict=True)
+            fitted.encode(leaf, make_key(fold_in(seed, i), num_rounds, wire.rank()))
+            for i, leaf, fitted in zip(group.indices, leaves, codecs, strict=True)
         ]
         payload = jax.tree.map(lambda *arrays: jnp.concatenate(arrays), *payloads)
         if residual is None:
             return payload, None
-        return payload, compensated - codec.decode(payload, vector.dtype)
+        decoded = with_block_counts(codec, counts).decode(payload, vector.dtype)
+        return payload, compensated - decoded
 
     def push(values: Leaves, state: ServerState) -> tuple[jax.Array, ServerState]:
         """Sends each owner its blocks, and returns this member's shard of the mean."""
@@ -195,7 +202,7 @@ def parameter_server(
             vector = pack_rows(values, group, num_owners).reshape(-1)
             if group_codec.is_random:
                 payload, residual = encode_by_leaf(
-                    vector, residual, values, group, state.num_rounds
+                    vector, residual, values, group, counts, state.num_rounds
                 )
             else:
                 payload, residual = encode_with_residual(

@@ -21,7 +21,11 @@ from jax.typing import DTypeLike
 from diamond.compiler.exchange.compression.cast import cast
 from diamond.compiler.exchange.contract import Codec
 from diamond.compiler.exchange.own_codec import make_own_codec
-from diamond.compiler.exchange.payloads.bucket import round_up
+from diamond.compiler.exchange.payloads.bucket import make_bucket, round_up
+from diamond.compiler.exchange.payloads.compressed_mean import (
+    find_block_counts,
+    with_block_counts,
+)
 from diamond.compiler.exchange.payloads.integers import max_abs, quantize
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.stages import rotated, token_bits, token_prediction
@@ -98,6 +102,9 @@ def _encode(
             own = _fit_own_codec(codec, width=tokens.shape[1])
             padding = -tokens.shape[1] % own.block
             vector = jnp.pad(tokens, ((0, 0), (0, padding))).ravel()
+            token = make_bucket((tokens.shape[1:],), block=own.block)
+            if (counts := find_block_counts(own, token)) is not None:
+                own = with_block_counts(own, jnp.tile(counts, len(tokens)))
             return own.encode(vector, _derive_key(vector) if own.is_random else None)
         case Int8():
             width = tokens.shape[1]

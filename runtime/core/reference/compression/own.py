@@ -5,6 +5,7 @@ user's mathematics.
 """
 
 import functools
+import inspect
 from collections.abc import Callable
 
 import jax
@@ -17,8 +18,9 @@ from diamond.runtime.core.reference.vectors import Array
 
 def round_trip(config: PluginCodec, values: Array, context: BlockContext) -> Array:
     """Returns C(values), with each block in the message and row that it is sent in."""
-    assert context.places is not None
-    blocks = values.reshape(-1, config.block)
+    assert context.places is not None and context.is_value is not None
+    is_value = context.is_value.reshape(-1, config.block)
+    blocks = np.where(is_value, values.reshape(-1, config.block), 0)
     keys = context.places.keys[:: config.block]
     rows = context.places.indices[:: config.block] // config.block
     decoded = blocks.copy()
@@ -26,9 +28,11 @@ def round_trip(config: PluginCodec, values: Array, context: BlockContext) -> Arr
         is_sent = (keys == key) & (rows >= 0)
         message = np.zeros((rows[is_sent].max() + 1, config.block), values.dtype)
         message[rows[is_sent]] = blocks[is_sent]
-        received = np.asarray(_jit_round_trip(config)(message, key))
+        counts = np.full(len(message), config.block, np.int32)
+        counts[rows[is_sent]] = is_value[is_sent].sum(axis=1)
+        received = np.asarray(_jit_round_trip(config)(message, key, counts))
         decoded[is_sent] = received[rows[is_sent]]
-    return decoded.ravel()
+    return np.where(is_value, decoded, 0).ravel()
 
 
 def round_trip_tokens(config: PluginCodec, x: jax.Array) -> jax.Array:
@@ -42,7 +46,9 @@ def round_trip_tokens(config: PluginCodec, x: jax.Array) -> jax.Array:
     positions = np.arange(padded.size - 1, dtype=np.uint32)
     rises = padded.ravel()[1:] > padded.ravel()[:-1]
     key = (rises * positions**2).sum(dtype=np.uint32)
-    decoded = _jit_round_trip(config)(padded.reshape(-1, config.block), key)
+    of_token = np.minimum(width - np.arange(0, width, config.block), config.block)
+    counts = np.tile(of_token.astype(np.int32), len(tokens))
+    decoded = _jit_round_trip(config)(padded.reshape(-1, config.block), key, counts)
     return decoded.reshape(padded.shape)[:, :width].reshape(x.shape)
 
 
@@ -51,9 +57,13 @@ def _jit_round_trip(config: PluginCodec) -> Callable[..., jax.Array]:
     with jax.ensure_compile_time_eval():
         encode, decode = config.function(**config.arguments())
 
-    def send(blocks: jax.Array, word: jax.Array) -> jax.Array:
+    def send(blocks: jax.Array, word: jax.Array, counts: jax.Array) -> jax.Array:
         wide = blocks if blocks.dtype == np.float64 else blocks.astype(np.float32)
-        payload = encode(wide, jax.random.key(word, impl="threefry2x32"))
+        key = jax.random.key(word, impl="threefry2x32")
+        if "counts" in inspect.signature(encode).parameters:
+            payload = encode(wide, key, counts=counts[:, None])
+        else:
+            payload = encode(wide, key)
         # Without the barrier, XLA may skip a rounding that `decode` undoes at once.
         decoded: jax.Array = decode(jax.lax.optimization_barrier(payload))
         return decoded.astype(blocks.dtype)

@@ -13,6 +13,7 @@ import numpy as np
 
 from diamond.compiler.exchange.own_codec import (
     NUM_TRIAL_BLOCKS,
+    is_told_of_padding,
     make_codec_error,
     make_own_codec,
 )
@@ -30,6 +31,10 @@ _TOLERANCE = 1e-2
 # `explain` measures a codec's error on about this many values.
 DIVERGENCE = "no better than sending zeros, so feedback may diverge"
 _NUM_SAMPLES = 2**14
+# The effect of padding is measured on blocks with about this many values in all.
+_NUM_PADDED_SAMPLES = 2**16
+# The checks run once, so optimizing them would take longer than it saves.
+_UNOPTIMIZED = {"xla_backend_optimization_level": 0}
 
 
 def check_own_codecs(scheme: Scheme) -> None:
@@ -37,6 +42,7 @@ def check_own_codecs(scheme: Scheme) -> None:
     for term in dict.fromkeys(term for _, term in iter_own_codecs(scheme)):
         try:
             _check_values(term)
+            _check_padding(term)
         except Exception as error:
             if not is_out_of_memory(error):
                 raise
@@ -106,9 +112,7 @@ def _check_values(term: PluginCodec) -> None:
     shape = (NUM_TRIAL_BLOCKS + 2, term.block)
     blocks = np.random.default_rng(0).standard_normal(shape, np.float32)
     blocks[-1] = 0
-    # It runs once, so optimizing it would take longer than it saves.
-    options = {"xla_backend_optimization_level": 0}
-    run = jax.jit(decode_three_ways, compiler_options=options)
+    run = jax.jit(decode_three_ways, compiler_options=_UNOPTIMIZED)
     whole, repeated, later = jax.device_get(run(blocks))
     if not np.isfinite(whole[:-1]).all():
         problem = "normally distributed values are decoded as NaN or infinity"
@@ -130,3 +134,35 @@ def _check_values(term: PluginCodec) -> None:
     else:
         return
     raise make_codec_error(term, problem)
+
+
+def _check_padding(term: PluginCodec) -> None:
+    """Refuses a codec that sends values clearly worse beside zeros than beside others.
+
+    Padding may well make a codec more exact, as it does one that keeps a block's
+    largest values. So only a doubled squared error counts, or a halved size.
+    """
+    if term.block == 1 or is_told_of_padding(term):
+        return
+    run = jax.jit(functools.partial(_round_trip, term), compiler_options=_UNOPTIMIZED)
+    shape = (math.ceil(_NUM_PADDED_SAMPLES / term.block), term.block)
+    noise = np.random.default_rng(0).standard_normal(shape, np.float32)
+    # About a sixteenth of a block stays real. The count is odd, since a codec that
+    # rotates its blocks would see pairs of similar values cancel.
+    is_real = np.arange(term.block) < (term.block // 16 | 1)
+    # Zeros change a block's minimum or maximum only if its values have one sign.
+    for blocks in (noise, noise + 10, noise - 10):
+        values = blocks[:, is_real]
+        full, padded = (
+            np.asarray(run(x))[:, is_real] for x in (blocks, blocks * is_real)
+        )
+        rounding = np.finfo(np.float32).resolution * np.linalg.norm(values)
+        allowed = math.sqrt(2) * np.linalg.norm(full - values) + rounding
+        is_shrunk = 2 * abs(np.vdot(padded, values)) < abs(np.vdot(full, values))
+        if is_shrunk or not np.linalg.norm(padded - values) <= allowed:
+            raise make_codec_error(
+                term,
+                "the zeros that pad a tensor's last block distort its values: write "
+                "`encode(blocks, key, counts)`, and leave the padding out of a mean, a "
+                "minimum or the like with `where=jnp.arange(blocks.shape[1]) < counts`",
+            )
