@@ -38,6 +38,10 @@ from tests.helpers.studies import Consortium, _locked, write_table
 FILE = Path("a.diamond")
 TABLE = 'files = "site0.csv"; inputs = [age, dose]; categories = [ward]; target = sick'
 SPLIT = TABLE.replace("site0", "site{site}") + "; partition = files"
+KNOWN = """known = [
+    among(column = ward, values = [w0, w1, w2]),
+    among(column = sick, values = ["no", "yes"]),
+]"""
 SITES = "mesh { site = 2 }\nreplicas over site { compression = none; %s }"
 OVER = "mesh { site = 2 }\nparallelism { %s over site }"
 WEB = 'files = "corpus/web.jsonl"'
@@ -106,7 +110,9 @@ SCHEMES = {
     ),
     Need.SPIKES: write_scheme(data=SPLIT, train="skip_spikes = 6"),
     Need.ARCHIVE: write_scheme(data=SPLIT, train="checkpoint = 1; archive = 2"),
-    Need.PRIVACY: write_scheme(data=SPLIT, train="privacy = private(epsilon = 1)"),
+    Need.PRIVACY: write_scheme(
+        data=f"{SPLIT}; {KNOWN}", train="privacy = private(epsilon = 1)"
+    ),
     Need.MASKS: write_scheme(
         SITES % "centralization = allreduce(masked = true)", data=SPLIT
     ),

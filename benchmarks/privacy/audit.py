@@ -77,6 +77,7 @@ def audit_persons(unit: str) -> float:
         group="patient" if unit == "person" else None,
         batch=NUM_CANARIES // 2,
         held_out=0,
+        known=(diamond.Among("outcome", (0, 1)),),
     )
     text = "patient,index,is_planted,outcome\n" + rows * PERSON_ROWS
     train = diamond.Train(

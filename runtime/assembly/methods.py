@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl import plugins
-from diamond.dsl.vocabulary import Policy, Scheme
+from diamond.dsl.vocabulary import Policy, Scheme, Transformer
+from diamond.dsl.vocabulary.external_models.imported import Imported
 from diamond.dsl.vocabulary.queries.roles import find_inter_site_axis
 from diamond.dsl.vocabulary.registry import find_term
 from diamond.runtime.base.processes import Peers
@@ -21,6 +22,7 @@ from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.tasks.targets import are_tokens
 from diamond.runtime.core.training.session import GRADIENTS, Method, Session
 
 
@@ -88,6 +90,33 @@ def choose_default_checkpoint(scheme: Scheme, has_policy: bool) -> int | None:
     from diamond.runtime.extensions.privacy.spare_steps import choose_checkpoint
 
     return choose_checkpoint(scheme.train.steps)
+
+
+def check_private_start(
+    session: Session, run_dir: Path, policies: Mapping[Path, Policy]
+) -> None:
+    """Refuses a private run before anything is compiled or stored.
+
+    Raises:
+        SetupError: If a policy's budget has no room for the run.
+        DataError: If the run is new, and would show a value of a single row.
+    """
+    scheme, model = session.scheme, session.scheme.model
+    if scheme.train.privacy is None:
+        return
+    from diamond.runtime.extensions.privacy.budget import check_budgets
+    from diamond.runtime.extensions.privacy.rare_values import check_rare_values
+
+    check_budgets(scheme, run_dir, policies)
+    if isinstance(model, Transformer) and session.parts.model is None:
+        shows_classes = model.vocabulary is None and not scheme.train.pretrained
+    elif isinstance(model, Imported):  # Only a classifier's head follows the data.
+        shows_classes = not are_tokens(session.data.example_shapes())
+    else:
+        shows_classes = session.parts.model is None
+    check_rare_values(
+        scheme, run_dir, lambda: session.data, shows_classes=shows_classes
+    )
 
 
 def open_batches(

@@ -23,6 +23,7 @@ from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime import failures
 from diamond.runtime.assembly.disclosures import list_disclosures
 from diamond.runtime.assembly.methods import (
+    check_private_start,
     choose_default_checkpoint,
     may_save_unasked,
     open_batches,
@@ -129,6 +130,7 @@ def run_session(
             policies, limits, min_loss_steps = limit_run(
                 session, ledger_dir or out, policies
             )
+        check_private_start(session, out, policies)
         # A policy counts the bytes that the exchange plan lists, so the compiled
         # program is checked to send no more than that. The check is also made if the
         # run changes the number of steps between exchanges as it trains, so that the

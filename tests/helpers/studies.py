@@ -31,6 +31,13 @@ TABLE = """table {
   files = "site{site}.csv"; inputs = [age, dose]; categories = [ward]; target = sick
   scale = standard; batch = 24; partition = files
 }"""
+PRIVATE_TABLE = TABLE.replace(
+    "scale = standard",
+    """known = [
+    among(column = ward, values = [w0, w1, w2, w3]),
+    among(column = sick, values = ["no", "yes"]),
+  ]""",
+)
 
 
 def write_scheme(

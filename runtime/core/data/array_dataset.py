@@ -51,6 +51,8 @@ class ArrayDataset(OldDatasetNames):
         separator: For windows of text, the token that ends a document. See
             `TextDataset`.
         row_offset: Moves all batches on in the sequence of epochs. See `Place`.
+        lone_class: The error for a new private run if a single example decides the
+            number of classes, and otherwise None.
 
     Raises:
         DataError: If `batch_size` exceeds the size of the training set.
@@ -66,6 +68,7 @@ class ArrayDataset(OldDatasetNames):
     dtypes: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     separator: int | None = dataclasses.field(default=None, kw_only=True)
     row_offset: int = dataclasses.field(default=0, kw_only=True)
+    lone_class: str | None = dataclasses.field(default=None, kw_only=True)
     # Each dataset has its own cache, so that datasets do not evict each other's
     # permutations. Two entries suffice, because a batch spans at most two epochs.
     _permute: PermutationFn = dataclasses.field(
@@ -211,3 +214,11 @@ def find_rationed(data: Dataset) -> RationedBatches | None:
     """Returns the rationed batches behind a run's data, or None if it has none."""
     whole = data.dataset if isinstance(data, LocalDataset) else data
     return whole if isinstance(whole, RationedBatches) else None
+
+
+def explain_lone_class(subject: str, advice: str) -> str:
+    """Returns a `lone_class`, which names no value since a log may keep it."""
+    return (
+        f"a single example has {subject}, so the size of the model would show that "
+        f"example, which `privacy` cannot hide: {advice}"
+    )

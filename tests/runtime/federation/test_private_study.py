@@ -28,17 +28,22 @@ from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.federation.spec.check import check_site_scheme
 from diamond.runtime.tools.monitoring.status import read_status
 from diamond.runtime.tools.reports.run import report_run
-from tests.helpers.studies import PATIENCE, TABLE, Consortium, kill, write_scheme
+from tests.helpers.studies import (
+    PATIENCE,
+    PRIVATE_TABLE,
+    Consortium,
+    kill,
+    write_scheme,
+)
 
 POLICY = load_text("policy { epsilon = 5; delta = 1e-4 }")[0].policy
 PRIVATE = "privacy = private(epsilon = 3)"
 LOCAL = "consistency = local(every = 4); compression = int8"
-DATA = TABLE.replace("scale = standard; ", "")
 
 
 def write_study(clauses=LOCAL, train="", **options):
     return write_scheme(
-        clauses, train=f"{PRIVATE}; {train}", **{"data": DATA} | options
+        clauses, train=f"{PRIVATE}; {train}", **{"data": PRIVATE_TABLE} | options
     )
 
 

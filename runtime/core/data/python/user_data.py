@@ -21,7 +21,7 @@ from diamond.compiler.program.evaluation import check_example_shapes
 from diamond.compiler.step.batch_tree import Template, flatten_batch, make_template
 from diamond.dsl.vocabulary.partition import Files, Partition
 from diamond.runtime.base.console.user_warnings import warn_user
-from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.array_dataset import ArrayDataset, explain_lone_class
 from diamond.runtime.core.data.dataset import (
     CONTENTS_KEY,
     Batch,
@@ -211,14 +211,26 @@ def dataset(
     settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
     hashed = narrowed if rows.arrays else _select_repeatable(rows)
     fingerprint = _make_fingerprint(hashed, settings, complete_forms(forms, sample))
-    if count_examples(sample) == rows.count:
-        classes = classes or _count_classes(sample)
+    lone_class = None
+    if count_examples(sample) == rows.count and not classes:
+        classes = _count_classes(sample)
+        if classes and np.count_nonzero(sample["y"] == classes - 1) == 1:
+            advice = "pass their number as `classes` to `diamond.dataset`"
+            lone_class = explain_lone_class("the highest class", advice)
     train_rows, held_out_rows = split_held_out(rows.count, fraction)
     # A map-style dataset has no arrays here, so `shuffled` only supplies its row
     # numbers.
     arrays = rows.arrays or {}
     shuffled = ArrayDataset(
-        arrays, train_rows, held_out_rows, batch, seed, classes, fingerprint, dtypes
+        arrays,
+        train_rows,
+        held_out_rows,
+        batch,
+        seed,
+        classes,
+        fingerprint,
+        dtypes,
+        lone_class=lone_class,
     )
     padded_template = add_masks(template, forms)
     if rows.arrays and other is None:

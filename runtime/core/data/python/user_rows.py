@@ -112,6 +112,7 @@ def index_rows(data: ArrayDataset, rows: Rows, held_out: Batch) -> ArrayDataset:
         num_classes=data.num_classes,
         fingerprint=data.fingerprint,
         dtypes=data.dtypes,
+        lone_class=data.lone_class,
     )
 
 

@@ -1,8 +1,9 @@
 """Reads inputs and targets from NumPy `.npz` and `.npy` files.
 
 Arrays are validated when they are opened, so that bad data gives an error naming the
-file instead of a NaN loss later. The number of classes is inferred from the targets.
-Large `.npy` files stay on disk and are read through `BlockRows`.
+file instead of a NaN loss later. The number of classes is inferred from the targets,
+unless the scheme states it. Large `.npy` files stay on disk and are read through
+`BlockRows`.
 """
 
 import contextlib
@@ -29,7 +30,7 @@ from diamond.dsl.vocabulary.losses import (
 from diamond.dsl.vocabulary.partition import Files
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.core.data import old_formats
-from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.array_dataset import ArrayDataset, explain_lone_class
 from diamond.runtime.core.data.blocks import BlockRows
 from diamond.runtime.core.data.dataset import Fingerprint, LogFn
 from diamond.runtime.core.data.options import ReadOptions
@@ -146,16 +147,47 @@ def open_arrays(config: Arrays, options: ReadOptions) -> ArrayDataset:
     elif inputs.rows.dtype == bool:
         dtypes["x"] = np.dtype(bool)
         fingerprint = replace(fingerprint, preprocessing={BOOLEAN_INPUTS: True})
+    num_classes = _count_classes(
+        config, loss, inputs.rows, targets.rows, is_part=is_client
+    )
+    if config.classes not in (None, num_classes):
+        raise DataError(
+            f"{targets.name} does not have the numbers of {config.classes:,} classes, "
+            "or the loss takes none: remove `classes`"
+        )
+    lone_class = None
+    if options.is_private and num_classes and config.classes is None:
+        lone_class = _find_lone_class(inputs.rows, targets.rows, num_classes - 1)
     return ArrayDataset(
         {"x": inputs.rows, "y": targets.rows},
         train_rows,
         held_out_rows,
         config.batch,
         options.seed,
-        _count_classes(config.file, loss, inputs.rows, targets.rows, is_part=is_client),
+        num_classes,
         fingerprint,
         dtypes,
+        lone_class=lone_class,
     )
+
+
+def _find_lone_class(inputs: Rows, targets: Rows, highest: int) -> str | None:
+    """Returns a private run's error if only one row has the highest class or token.
+
+    If two rows have it, a change to one of them cannot lower it.
+    """
+
+    def mark_rows(array: Rows) -> Array:
+        blocks = (x.reshape(len(x), -1) for x in _read_blocks(array))
+        return np.concatenate([(x == highest).any(axis=1) for x in blocks])
+
+    has_highest = mark_rows(targets)
+    if _are_tokens(inputs, targets):
+        has_highest |= mark_rows(inputs)
+    if np.count_nonzero(has_highest) != 1:
+        return None
+    advice = "state their number as `classes` in `data`"
+    return explain_lone_class("the highest class or token", advice)
 
 
 def _log_if_unnormalized(inputs: NamedArray, targets: NamedArray, log: LogFn) -> None:
@@ -305,8 +337,14 @@ def _find_range(array: Rows, ignore: int | None = None) -> tuple[float, float]:
     return min(extremes, default=0), max(extremes, default=0)
 
 
+def _are_tokens(inputs: Rows, targets: Rows) -> bool:
+    """Returns whether both are integer matrices, with one target for each token."""
+    are_integers = all(x.dtype.kind in "iub" for x in (inputs, targets))
+    return are_integers and inputs.shape == targets.shape and len(targets.shape) == 2
+
+
 def _count_classes(
-    file: str, loss: Loss, inputs: Rows, targets: Rows, *, is_part: bool
+    config: Arrays, loss: Loss, inputs: Rows, targets: Rows, *, is_part: bool
 ) -> int | None:
     """Validates the targets and infers the number of classes.
 
@@ -318,17 +356,16 @@ def _count_classes(
     """
     if has_numeric_targets(loss) or not len(targets):
         return None
+    file, stated = config.file, config.classes
     are_integers = targets.dtype.kind in "iub"
-    # Integer matrices of equal shape are token sequences, with one target per token.
-    are_matching_matrices = inputs.shape == targets.shape and len(targets.shape) == 2
-    are_tokens = are_matching_matrices and are_integers and inputs.dtype.kind in "iub"
+    are_tokens = _are_tokens(inputs, targets)
     if not are_tokens and math.prod(targets.shape[1:]) > 1:
         return targets.shape[1] if is_one_hot(targets) else None
     if not are_integers and not _is_integer_valued(targets):
         return None
     ignore = loss.ignore if isinstance(loss, CrossEntropy) else None
     lowest, highest = map(int, _find_range(targets, ignore))
-    may_be_numbers = not are_integers or isinstance(loss, PluginLoss)
+    may_be_numbers = not stated and (not are_integers or isinstance(loss, PluginLoss))
     if may_be_numbers and not are_tokens and not 0 <= lowest <= highest < len(targets):
         # The targets are implausible as classes, so they are presumably meant for a
         # user-defined loss.
@@ -344,6 +381,13 @@ def _count_classes(
             f"{highest}; use `loss = cross_entropy(ignore = {lowest})` to ignore "
             f"targets of {lowest}; {hint}"
         )
+    if stated:
+        if highest >= stated:
+            raise DataError(
+                f"classes of `{file}` range up to {highest:,}, but `classes` is "
+                f"{stated:,}: raise it, or number them from 0 without gaps"
+            )
+        return stated
     if not (are_tokens or is_part) and highest >= len(targets):
         raise DataError(
             f"classes of `{file}` range up to {highest:,}, implying "

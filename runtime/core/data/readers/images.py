@@ -29,7 +29,7 @@ from diamond.runtime.base.storage.caches.entries import load_entry
 from diamond.runtime.base.storage.caches.former_copies import inherit_time
 from diamond.runtime.base.system.notes import FIRST_RUN
 from diamond.runtime.core.data import old_formats
-from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.array_dataset import ArrayDataset, explain_lone_class
 from diamond.runtime.core.data.blocks import BlockRows
 from diamond.runtime.core.data.dataset import (
     ALL_ROWS,
@@ -147,6 +147,12 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
         lazy_files[CONTENTS_KEY] = pixels.file
     else:
         digest.update(pixels.data)
+    lone_class = None
+    if 1 in np.bincount(labels):
+        advice = (
+            "remove each directory that has only one image, or merge it into another"
+        )
+        lone_class = explain_lone_class("a class of its own", advice)
     return ImageDataset(
         {"x": pixels, "y": labels.astype(np.int32)},
         train_rows,
@@ -159,6 +165,7 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
             files=lazy_files,
             preprocessing={"classes": class_names.tolist(), **marker},
         ),
+        lone_class=lone_class,
         augment=config.augment,
         head_labels=options.head_labels,
     )

@@ -18,7 +18,6 @@ import pyarrow.compute as pc
 from diamond.dsl.diagnostics.wording import format_count, shorten
 from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.dataset import format_value
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.sites.doubts import as_doubt
@@ -99,12 +98,6 @@ def state_known(
                 )
                 warnings.append(as_doubt("unlisted", name, message))
             values = tuple(sorted({*_spell_values(listed), OTHER}))
-        elif values and options.is_private:
-            message = (
-                f"the model shows which values of `{name}` occur, even in a single row "
-                "and without noise: list them in `known`"
-            )
-            warnings.append(as_warning(message))
         levels.append(values)
     for warning in warnings:
         options.log(warning)

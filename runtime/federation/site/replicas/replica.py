@@ -22,6 +22,7 @@ from diamond.runtime.base.storage.masks import mark_masked
 from diamond.runtime.core.data.old_formats import Rules
 from diamond.runtime.extensions.policy import describe_statistics
 from diamond.runtime.extensions.privacy.promise import keeps_evaluations
+from diamond.runtime.extensions.privacy.rare_values import check_rare_values
 from diamond.runtime.failures import explain_out_of_memory
 from diamond.runtime.federation.disclosure.statement import Preview, list_disclosures
 from diamond.runtime.federation.messages.protocol import QuotaError
@@ -85,6 +86,9 @@ class ReplicaSite:
             descriptions=options.descriptions,
             rules=rules,
         )
+        if scheme.train.privacy:
+            # The names leave with the description of the data, before any step.
+            check_rare_values(scheme, state.run.path, setup.open_own_data)
         mark_masked(state.run.path, is_masked(scheme))
         self._masks: SiteMasks | None = None
         if is_masked(scheme):

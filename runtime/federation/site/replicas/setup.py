@@ -157,6 +157,10 @@ class SiteSetup:
         self._check(spec := self._plan_alone(data))
         return data, spec
 
+    def open_own_data(self) -> Dataset:
+        """Opens the data without the other sites' scans, and sends and logs nothing."""
+        return self._open_data(gather_locally, no_log)
+
     def _check(self, spec: ReplicaSpec) -> None:
         """Raises unless the policies allow the spec and the bytes that it sends.
 
@@ -195,7 +199,7 @@ class SiteSetup:
         # Planning alone can fail, for example if this site has only one class. There is
         # then no preview.
         with contextlib.suppress(DataError):
-            data = self._open_data(gather_locally, no_log)
+            data = self.open_own_data()
             with contextlib.suppress(InvalidSchemeError):
                 return Preview(data, self._plan_alone(data))
         return None

@@ -23,7 +23,7 @@ from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.site.meter import MeteredLink
 from diamond.runtime.tools.monitoring.status import read_status
 from tests.helpers.private import open_private, write_private
-from tests.helpers.studies import TABLE, Consortium, write_scheme, write_table
+from tests.helpers.studies import PRIVATE_TABLE, Consortium, write_scheme, write_table
 
 NOISY = "privacy = private(epsilon = 3, metrics = noisy)"
 PRIVACY, POLICY = Private(3, metrics="noisy"), Policy(epsilon=5, delta=1e-4)
@@ -123,7 +123,7 @@ def test_only_noisy_metrics_leave_a_site(tmp_path, monkeypatch, masked, policy):
     # A fixed noise of a tenth of its deviation tells the noisy metrics from the exact.
     fixed = SimpleNamespace(normalvariate=lambda mean, deviation: -deviation / 10)
     monkeypatch.setattr(metrics.random, "SystemRandom", lambda: fixed)
-    data = TABLE.replace("scale = standard", "held_out = 0.25; group = name")
+    data = PRIVATE_TABLE.replace("batch", "held_out = 0.25; group = name; batch")
     train = f"{NOISY.replace(')', ', max_loss = 1e3)')}; metrics = [auroc]"
     clauses = f"centralization = allreduce(masked = {masked})"
     study = Consortium(

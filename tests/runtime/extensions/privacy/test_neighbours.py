@@ -44,6 +44,8 @@ from tests.helpers.studies import Consortium
 NUM_ROWS = 40
 # A person's record number, which is in the names of files.
 RECORD = "record-7{:04}"
+ILL = "among(column = ill, values = [0, 1])"
+WARD = "among(column = ward, values = [w0, w1])"
 EXCEPTIONS = {
     r"MANIFEST\.json/meta/fields/data contents( of site \d)?": "one digest of the data",
     r"metrics\.jsonl/\d+/(seconds|\w+_per_second|mfu)": "how long",
@@ -89,6 +91,7 @@ def write_table(folder, is_changed):
     ranges = (f"within(column = {x}, minimum = 0, maximum = 250)" for x in columns)
     return (
         'table { files = "FOLDER/*.csv"; target = ill; categories = [ward]; '
+        f"known = [{WARD}, {ILL}]; "
         f"scale = limits; where = [{', '.join(itertools.islice(ranges, 2))}]"
     )
 
@@ -107,7 +110,7 @@ def write_persons(folder, is_changed):
     return (
         'table { files = "FOLDER/*.csv"; target = ill; categories = [ward]; '
         "group = patient; known = [within(column = age, minimum = 0, maximum = 250), "
-        "among(column = ward, values = [w0, w1]), among(column = ill, values = [0, 1])]"
+        f"{WARD}, {ILL}]"
     )
 
 
@@ -117,7 +120,8 @@ def write_parquet(folder, is_changed):
     for row in range(NUM_ROWS):
         (part := folder / f"insured={name_record(row, is_changed)}").mkdir()
         pyarrow.parquet.write_table(table.slice(row, 1), part / "part-0.parquet")
-    return 'table { files = "FOLDER"; target = ill; inputs = [dose, age]'
+    columns = f"target = ill; inputs = [dose, age]; known = [{ILL}]"
+    return f'table {{ files = "FOLDER"; {columns}'
 
 
 def write_archive(folder, is_changed):

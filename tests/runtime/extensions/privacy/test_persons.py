@@ -45,6 +45,7 @@ def write_scheme(data="", layout="", files="visits.csv", **options):
     data += "; held_out = 0" * ("held_out" not in data)
     table = (
         f'table {{ files = "{files}"; inputs = [number, visit]; target = ill; '
+        "known = [among(column = ill, values = [0, 1])]; "
         f"group = patient; batch = 8; {data.lstrip('; ')} }}"
     )
     return write_private(layout, data=table, **options)

@@ -58,9 +58,8 @@ def test_a_site_tells_nothing_of_a_rare_row(tmp_path):
 
 def test_values_that_are_not_stated_are_outside_the_promise(tmp_path):
     write_rows(tmp_path / "0.csv")
-    notes = []
-    open_scheme_data(load([AGE, ILL]), tmp_path, log=notes.append)
-    assert "shows which values of `ward` occur" in str(notes)
+    with pytest.raises(DataError, match="show which values of `ward` occur"):
+        diamond.run(load([AGE, ILL]), tmp_path / "run", tmp_path, progress=False)
     for known in ([AGE, ILL], [AGE, WARD], [AGE, WARD, ILL]):
         is_named = "categories" in str(make_promise(load(known))["outside"])
         assert is_named == (len(known) == 2)
