@@ -16,6 +16,7 @@ from diamond.dsl.vocabulary import Transformer
 from diamond.dsl.vocabulary.external_models.hugging_face import build_config
 from diamond.dsl.vocabulary.phases import Epochs
 from diamond.runtime.cli.fine_tuning import fit, length
+from diamond.runtime.cli.fine_tuning.job import Job
 from diamond.runtime.cli.fine_tuning.length import Conversations, Length, choose_context
 from diamond.runtime.cli.fine_tuning.model import BaseModel
 from diamond.runtime.cli.fine_tuning.names import parse_model
@@ -247,6 +248,30 @@ def test_rows_follow_the_conversations(lengths, is_on_cpu, expected):
 def test_more_data_gets_fewer_epochs():
     lengths = [Length(2048, num_rows, batch=24) for num_rows in (25, 7001, 50_000)]
     assert [(x.epochs, x.steps) for x in lengths] == [(3, 4), (2, 584), (1, 2084)]
+
+
+@pytest.mark.parametrize(
+    ("count", "num_sites", "expected"),
+    [(2000, 2, (0.05, 1)), (100_000, 2, (0.001, 10)), (100_000, 1, (0.05, 10))],
+)
+def test_a_pipeline_holds_out_what_it_can_afford_to_evaluate(
+    count, num_sites, expected
+):
+    model = BaseModel(
+        path=Path(), folder="b", hub=None, num_parameters=1, format=None, max_context=8
+    )
+    chats = Conversations(Path(), "c", np.ones(count), None, False)
+    share = length.choose_held_out(chats, num_sites)
+    num_held_out = round(count * (share or 0.05))
+    rows = Length(8, count - num_held_out, 10, num_held_out, share)
+    machines = parse_machines(["l4,20,100"] * num_sites)
+    text = Job(FILE, model, chats, machines, rows).render().text
+    held_out = re.search(r"held_out *= ([\d.]+)", text)
+    period = int(re.search(r"evaluate *= (\d+)", text)[1])
+    assert (
+        float(held_out[1]) if held_out else 0.05,
+        -(-rows.steps // period),
+    ) == expected
 
 
 def load_machines(*sites):

@@ -118,8 +118,10 @@ def answer_at_pace(seconds, hardware="", checkpoint=None):
     scheme = replace(scheme, train=replace(scheme.train, checkpoint=checkpoint))
     time = trace().time._replace(step=StepTime(seconds, seconds, {}, {}, {}))
     timing = "diamond.runtime.assembly.estimates.run.estimate_pipeline_time"
+    # Long evaluations would give the copies time beyond that of the steps.
+    data = trace().data._replace(num_held_out=3)
     with mock.patch(timing, return_value=time):
-        return replace(trace(), hosted=find_hosted_pipeline(scheme)).estimate
+        return replace(trace(), hosted=find_hosted_pipeline(scheme), data=data).estimate
 
 
 @pytest.mark.parametrize(
@@ -185,8 +187,7 @@ def test_the_price_has_the_examples_and_the_copies_of_a_served_run(text):
     report = trace(text)
     [whole] = report.estimate.runs
     study = _plan_alone(report.hosted, 0, print, None)
-    assert whole.num_evaluated == study.description["evaluated"]
-    assert whole.num_evaluated < report.data.num_held_out
+    assert report.data.num_held_out == study.description["evaluated"]
     copies = [count_bytes([*SavedArrays(study, x).trained.values()]) for x in range(3)]
     assert whole.site_disk_bytes[:3] == approx([4 * x for x in copies], rel=0.01)
 

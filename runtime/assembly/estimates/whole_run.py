@@ -76,7 +76,6 @@ class WholeRun(NamedTuple):
         run: The cost of the steps, but with the seconds and the money of all `parts`.
         parts: The seconds of `steps` and `evaluations`. If the final model must
             travel, there is also the `end`. Stages have `checkpoints` and `copies` too.
-        num_evaluated: The held-out examples that an evaluation reads.
         links: The seconds of a step for which each link of the sites is busy.
         coordinator: Its `sent_bytes`, `received_bytes`, `memory_bytes` and
             `disk_bytes`, if there is one.
@@ -89,7 +88,6 @@ class WholeRun(NamedTuple):
 
     run: RunCost
     parts: dict[str, float]
-    num_evaluated: int
     links: dict[str, float]
     coordinator: dict[str, float]
     site_disk_bytes: Sequence[float] = ()
@@ -265,14 +263,14 @@ class _Bill:
             for up, down in (sent, 0), (0, sent):
                 self._send(part, _relay(up, down, is_direct=not is_served))
         if not is_served:
-            return WholeRun(self._run, self._parts, self._data.num_held_out, {}, {})
+            return WholeRun(self._run, self._parts, {}, {})
         busy, messages = self._exchange()
         # Any site may be the one that supplies the model, so the slowest is assumed.
         slowest = self._time(_relay(model, 0))[0, :-1].argmax()
         self._send("end", _relay(model * (self._sites == slowest), 0))
         whole = self._state[0] + self._frozen[0]
         memory = 2 * whole + max(messages, model.sum() * bool(means))
-        return self._finish(self._data.num_held_out, busy, memory, whole + model[0])
+        return self._finish(busy, memory, whole + model[0])
 
     def price_pushes(self) -> WholeRun:
         """Prices members that push to the launcher, which has the whole state."""
@@ -290,7 +288,7 @@ class _Bill:
         # It holds what each member has pulled, and copies the state to save it.
         memory = 2 * state + size * trained + self._frozen[0]
         disk = (4 + bool(self._train.keep)) * state + self._frozen[0]
-        whole = self._finish(self._data.num_held_out, self._time(sent), memory, disk)
+        whole = self._finish(self._time(sent), memory, disk)
         # No single link sets the pace, since a slow member only pushes less often.
         return whole._replace(links={}, site_disk_bytes=())
 
@@ -311,7 +309,7 @@ class _Bill:
         takes_mean = self._plans[0].axes[0].is_loose and not hosted.quorum
         supplies = (self._sites < size) | takes_mean
         others = FRAME_RATIO * self._trained * supplies * (self._sites >= size)
-        count = self._evaluate_stages(others)
+        self._evaluate_stages(others)
         copies = self._save_and_copy(busy)
         uploads = self._model * supplies
         self._send("end", _relay(FRAME_RATIO * uploads, 0))
@@ -329,16 +327,16 @@ class _Bill:
             2 * copy, uploads.sum() + model
         )
         disk += 0 if self._data.is_pretrained else self._frozen[:size].sum()
-        return self._finish(count, busy, memory, disk)._replace(copies=copies)
+        return self._finish(busy, memory, disk)._replace(copies=copies)
 
-    def _evaluate_stages(self, parameters: Any) -> int:
-        """Adds the evaluations, and returns how many examples each of them reads.
+    def _evaluate_stages(self, parameters: Any) -> None:
+        """Adds the evaluations.
 
         For each evaluation, the sites send their `parameters` to the first replica.
         """
         hosted, plan, size = self._hosted, self._plans[0], len(self._stages)
         if not (count := self._data.num_held_out):
-            return 0
+            return
         rows = plan.batch // hosted.num_replicas // plan.accumulate
         times = self._num_evaluations
         parameters = times * parameters
@@ -346,15 +344,6 @@ class _Bill:
         is_active = self._sites < size
         into = FRAME_RATIO * rows * self._repeat([x.held_out for x in self._stages])
         into *= is_active
-        if shares.may_evaluate_fewer(hosted.scheme.data):
-            each = times * into.sum() + self._data.batch_bytes * rows / plan.batch
-            uploads = shares.Uploads(
-                training=self._carried[0, :-1].sum(),
-                parameters=parameters.sum(),
-                microbatch=each,
-                rows=rows,
-            )
-            count = min(count, uploads.count_affordable())
         microbatch = _relay(np.roll(into, -1), into, hosted.is_direct)
         links = self._time(microbatch, hosted.axis)
         compute = self._forward * rows * hosted.num_replicas
@@ -369,7 +358,6 @@ class _Bill:
         arriving = self._repeat(parameters.reshape(-1, size).sum(axis=0)) * is_active
         for sent_bytes in _relay(parameters, 0), _relay(0, arriving):
             self._send("evaluations", sent_bytes)
-        return count
 
     def _save_and_copy(self, busy: ByLink) -> tuple[float, float]:
         """Adds the stages' pauses for checkpoints, and what copies take from steps.
@@ -419,7 +407,7 @@ class _Bill:
         rate = max(map(timing.find_round_rate, self._plans))
         return self._time(sent, self._hosted.axes[0]), rate and sent[1, -1] / rate
 
-    def _finish(self, count: int, busy: ByLink, memory: float, disk: float) -> WholeRun:
+    def _finish(self, busy: ByLink, memory: float, disk: float) -> WholeRun:
         names = *(f"site {site}" for site in self._sites), "the coordinator"
         links = {
             f"the {('upload', 'download')[way]} of {names[end]}": seconds
@@ -433,7 +421,6 @@ class _Bill:
         return WholeRun(
             run=self._run,
             parts=self._parts,
-            num_evaluated=count,
             links=links,
             coordinator=needs,
             site_disk_bytes=[*disks],

@@ -28,8 +28,8 @@ if TYPE_CHECKING:  # These import JAX, which a draft does not need.
 DRAFT_STEPS = 500
 RANK = 16
 MAX_EVALUATIONS = 10
-# An evaluation sends its rows without a codec. With so many trained rows for each, even
-# the smallest stays within the share of the uploads that `serve` allows.
+# An evaluation sends its rows without a codec. With so many trained rows for each of
+# them, evaluations take a twentieth of the uploads.
 ROWS_PER_EVALUATION = 80
 
 
@@ -74,10 +74,12 @@ class Job:
             data.append(f"template = {name if name == 'plain' else _quote(name)}")
         if self.chats.drops_invalid:
             data.append("invalid = drop")
-        # One more evaluation precedes the first step.
-        affordable = length.steps * length.batch // ROWS_PER_EVALUATION - 1
-        period = math.ceil(length.steps / max(min(affordable, MAX_EVALUATIONS), 1))
+        if length.held_out:
+            data.append(f"held_out = {length.held_out}")
+        period = self._space_evaluations(1)
         archive = min(2 * period, length.steps)
+        if self.num_sites > 1:  # Only then do the held-out rows cross a link.
+            period = self._space_evaluations(max(length.num_held_out, 1))
         epochs = format_count(length.epochs, "epoch")
         return _fill_template(
             self.file,
@@ -95,6 +97,13 @@ class Job:
                 codec=self.codec,
             ),
         )
+
+    def _space_evaluations(self, num_rows: int) -> int:
+        """Returns the steps between evaluations that each send so many rows."""
+        steps = self.length.steps
+        # One more evaluation precedes the first step.
+        affordable = steps * self.length.batch // (ROWS_PER_EVALUATION * num_rows) - 1
+        return math.ceil(steps / max(min(affordable, MAX_EVALUATIONS), 1))
 
     def _format_lora(self) -> str:
         arguments = [f"rank = {RANK}"]

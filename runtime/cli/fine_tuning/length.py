@@ -9,7 +9,7 @@ import glob
 import itertools
 import math
 import shlex
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
@@ -52,6 +52,7 @@ EPOCH_STEPS = 40  # Rows and batches grow only while an epoch keeps so many step
 ENOUGH_STEPS = 500  # The data is repeated only to get nearer to so many steps.
 MAX_EPOCHS = 3
 MAX_UNUSABLE_SHARE = 0.1  # More conversations than this are not left out unasked.
+MAX_SENT_CHATS = 100  # A pipeline holds out no more, since they cross its links.
 NUM_SAMPLED = 100  # So many records are searched for the names of the fields.
 
 
@@ -78,11 +79,21 @@ class Conversations:
 
 @dataclass(frozen=True)
 class Length:
-    """The tokens of a row, and the rows of an epoch and of a step."""
+    """The sizes of the data.
+
+    Attributes:
+        context: The tokens of a row.
+        num_rows: The rows of an epoch.
+        batch: The rows of a step.
+        num_held_out: The rows of an evaluation.
+        held_out: The value of `held_out`, or None for its default.
+    """
 
     context: int
     num_rows: int
     batch: int
+    num_held_out: int = 0
+    held_out: float | None = None
 
     @property
     def epochs(self) -> int:
@@ -213,6 +224,13 @@ def choose_context(
     return min(context, model.max_context)
 
 
+def choose_held_out(chats: Conversations, num_sites: int) -> float | None:
+    """Returns the share of conversations to hold out, unless the default will do."""
+    share = float(f"{MAX_SENT_CHATS / len(chats.lengths):.2g}")
+    default = Chats(files=chats.pattern).held_out
+    return share if num_sites > 1 and share < float(default) else None
+
+
 def choose_length(
     chats: Conversations, model: BaseModel, context: int, num_sites: int, note: NoteFn
 ) -> Length:
@@ -225,6 +243,8 @@ def choose_length(
         template=chats.template,
         invalid="drop" if chats.drops_invalid else "refuse",
     )
+    if held_out := choose_held_out(chats, num_sites):
+        config = replace(config, held_out=held_out)
     # Of a model, only the length of its rows and whether it packs them matter here.
     options = ReadOptions(
         chats.project,
@@ -232,7 +252,9 @@ def choose_length(
         pretrained=str(model.path.absolute()),
         log=note,
     )
-    num_rows = len(open_chats(config, options).train_rows)
+    data = open_chats(config, options)
+    num_rows = len(data.train_rows)
     # With fewer rows than stages, some stage would be idle at all times.
     batch = max(num_rows // EPOCH_STEPS, num_sites)
-    return Length(context, num_rows, min(batch, ROWS_PER_SITE * num_sites, num_rows))
+    batch = min(batch, ROWS_PER_SITE * num_sites, num_rows)
+    return Length(context, num_rows, batch, len(data.held_out_rows), held_out)

@@ -8,7 +8,7 @@ site r S + s runs stage s of S in replica r.
 Start reading at `spec.py`. Both ends derive the following from it:
 
 1. The sites with data (`readers.py`) describe it, and all plan with that description
-   (`batches.py`). It includes how many examples are evaluated (`budget.py`).
+   (`batches.py`). `budget.py` tells what evaluating its held-out examples costs.
    Under `--change`, they describe it again (`new_data.py`).
 2. Each step and evaluation calls for certain messages (`message_schedule.py`), and for
    exchanges among the replicas of a stage (`exchanges.py`). Both ends refuse all else.

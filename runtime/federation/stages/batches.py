@@ -10,8 +10,9 @@ Each site that has data describes it, and the coordinator merges that into the r
     encoding    a digest of the tokenizer and of the names of the classes
     evaluated   how many held-out examples are evaluated, or None until it is planned
 
-A run that Diamond 0.4.0 began lacks the last three, and evaluates all examples. The
-description changes only under `--change`, and then also has `FIRST_STEP`.
+A run that Diamond 0.4.0 began lacks the last three, and evaluates all examples. So
+does a new run, but a stored one may have fewer, and keeps them to compare its metrics.
+The description changes only under `--change`, and then also has `FIRST_STEP`.
 """
 
 import hashlib

@@ -1,24 +1,19 @@
-"""Keeps a pipeline's evaluations to a small share of what its sites upload.
+"""Tells what share of a pipeline's uploads goes into its evaluations.
 
-An evaluation sends activations without a codec, so all held-out examples can cost as
-much as hundreds of steps. Unless the user has chosen `held_out`, a new run evaluates
-only as many as fit `MAX_SHARE`. Their number becomes part of the description of the
-data, and so never changes: metrics of other examples could not be compared.
+An evaluation sends activations without a codec, so the held-out examples can cost as
+much as hundreds of steps. A run still evaluates all of them, since its metrics would
+otherwise differ from those of the same scheme on one machine.
 """
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from diamond.compiler.actors.stages.program import make_stage_scheme
 from diamond.compiler.passes.count_memory import count_bytes as count_tree_bytes
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.runtime.actors.stages.evaluation import HELD_OUT, REPLICA
 from diamond.runtime.actors.stages.job import StageJob
-from diamond.runtime.assembly.estimates.shares import (
-    MAX_SHARE,
-    Uploads,
-    may_evaluate_fewer,
-)
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.compact import estimate_packed_shapes
 from diamond.runtime.core.data.python.user_datasets import count_held_out
@@ -26,6 +21,25 @@ from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.stages.batches import DataDescription
 from diamond.runtime.federation.stages.exchanges import StageExchanges
 from diamond.runtime.federation.stages.message_schedule import BATCH, MessageSchedule
+
+# Beyond this share of what the sites upload, the evaluations get a warning.
+MAX_SHARE = 0.05
+
+
+class Uploads(NamedTuple):
+    """The bytes that all sites send in an undisturbed run, before the final model.
+
+    Attributes:
+        training: Those of the steps and the exchanges.
+        parameters: Those with which all evaluations average the replicas.
+        microbatch: What each microbatch of held-out examples adds to all evaluations.
+        rows: The examples in such a microbatch.
+    """
+
+    training: float
+    parameters: float
+    microbatch: float
+    rows: int
 
 
 @dataclass(frozen=True)
@@ -74,15 +88,6 @@ class EvaluationBudget:
             session.step_examples // num_replicas // num_microbatches,
         )
 
-    def choose_evaluated(self) -> int:
-        """Returns how many of a new spec's held-out examples its evaluations read."""
-        total = count_held_out(self.job.session.data)
-        if not (total and may_evaluate_fewer(self.job.session.scheme.data)):
-            return total
-        count = self.count_uploads().count_affordable()
-        # Each text with a name has a metric, which needs an example.
-        return min(max(count, len(self.description["named"])), total)
-
     def describe(self) -> Iterator[str]:
         """Yields notes on which examples are evaluated, and any warning of the cost."""
         [(_, total, _)] = self.description["counts"]
@@ -95,17 +100,17 @@ class EvaluationBudget:
             )
         if count < total:
             yield (
-                f"to save traffic, this run evaluates {count:,} of {total:,} held-out "
-                "examples; to evaluate all, start a new run with another `held_out`"
+                f"this run evaluates {count:,} of {total:,} held-out examples, as it "
+                "did when it began; to evaluate all, start a new run"
             )
         sent = self.count_uploads()
         steps = range(1, self.job.session.scheme.train.steps)
-        # A short run that evaluates one microbatch, only at its ends, cannot send less.
-        if not (
-            sent.parameters or count > sent.rows or any(map(self.is_evaluated, steps))
-        ):
-            return
         size = sent.parameters + -(-count // sent.rows) * sent.microbatch
+        # A run that evaluates only at its ends cannot do so less often. It is left
+        # alone unless a smaller `held_out` could spare most of its traffic.
+        is_rare = not (sent.parameters or any(map(self.is_evaluated, steps)))
+        if is_rare and (count <= sent.rows or size <= sent.training):
+            return
         if (share := size / (size + sent.training)) > MAX_SHARE:
             text = f"evaluations send {format_bytes(size)}, or {share:.1%} of all bytes"
             if sent.parameters:

@@ -35,6 +35,7 @@ from diamond.runtime.core.data import Batch, Dataset
 from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.python.user_datasets import count_held_out
 from diamond.runtime.core.training.schedule import crosses_multiple
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.devices import prepare_devices
@@ -143,10 +144,9 @@ def plan_stages(
     if own is not None:
         preflight(session, note)
     job = StageJob(hosted, replace(session, data=data), run, note)
-    spec = PipelineSpec(job, devices, description)
     if description.get("evaluated", 0) is None:
-        spec.limit_evaluations(own)
-    return spec
+        description = description | {"evaluated": count_held_out(data)}
+    return PipelineSpec(job, devices, description)
 
 
 class PipelineSpec(RunSpec):
@@ -205,16 +205,6 @@ class PipelineSpec(RunSpec):
             message_schedule=self.message_schedule,
             get_exchanges=self.get_exchanges,
             is_evaluated=self.is_evaluated,
-        )
-
-    def limit_evaluations(self, own: Dataset | None) -> None:
-        """Settles how many examples a new run evaluates, as all machines do alike."""
-        count = self.budget.choose_evaluated()
-        self.description = self.description | {"evaluated": count}
-        data = batches.open_planned_data(self.session.scheme, self.description, own)
-        self.session = self.job.session = replace(self.session, data=data)
-        self.message_schedule = plan_messages(
-            self.job, self.get_program, self.has_own_data
         )
 
     @property

@@ -1,4 +1,4 @@
-"""The first site of each replica may read data, and evaluations fit the traffic."""
+"""The first site of each replica may read data, and all held-out data counts."""
 
 import shutil
 from collections import Counter
@@ -170,32 +170,31 @@ def write_default(folder, **settings):
     return text
 
 
-def test_only_a_new_run_with_the_default_evaluates_fewer_examples(tmp_path):
-    text = write_default(tmp_path, steps=30)
+def test_only_a_run_that_began_with_fewer_examples_leaves_some_out(tmp_path):
+    text = write_default(tmp_path, steps=30, train="evaluate = 15")
     own = read(text, tmp_path)
-    total, study = len(own.data.held_out()["x"]), plan(text, own.description, own.data)
-    # 30 steps send 120 microbatches, and 6 more are 4.8 % of all.
-    assert len(study.read_held_out()["x"]) == 6 * 4
-    [note] = study.budget.describe()
-    assert f"evaluates 24 of {total}" in note
-    np.testing.assert_equal(study.read_shard(5), own.data.batch_at(5))
     stored = {k: x for k, x in own.description.items() if k not in batches._NEWER_KEYS}
-    chosen = text.replace("batch = 8", "batch = 8; held_out = 0.3")
-    for full in (plan(text, stored), plan(chosen, own.description)):
-        assert len(full.read_held_out()["x"]) == total
+    for full in (plan(text, own.description, own.data), plan(text, stored, own.data)):
+        np.testing.assert_equal(full.read_held_out(), own.data.held_out())
+        np.testing.assert_equal(full.read_shard(5), own.data.batch_at(5))
         [warning] = full.budget.describe()
         assert "% of all bytes" in warning and "smaller `held_out`" in warning
+    earlier = plan(text, own.description | {"evaluated": 24}, own.data)
+    assert len(earlier.read_held_out()["x"]) == 24
+    note, _ = earlier.budget.describe()
+    assert f"evaluates 24 of {len(own.data.held_out()['x'])}" in note
 
 
-def test_a_short_run_is_not_warned_of_the_least_evaluation(tmp_path):
-    text = write_default(tmp_path, steps=2)
+def test_a_run_is_not_warned_of_evaluations_at_its_ends_that_cost_less(tmp_path):
+    text = write_default(tmp_path, steps=100)
     own = read(text, tmp_path)
-    [note] = plan(text, own.description, own.data).budget.describe()
-    assert "evaluates 4 of" in note
+    assert not [*plan(text, own.description, own.data).budget.describe()]
 
 
 @pytest.mark.slow
-def test_a_run_sends_the_planned_bytes_and_keeps_its_examples(tmp_path, monkeypatch):
+def test_a_run_sends_the_planned_bytes_and_evaluates_all_examples(
+    tmp_path, monkeypatch
+):
     def count_and_send(link, message):
         sent[getattr(message, "topic", message.kind)] += message.num_bytes
         send(link, message)
@@ -208,13 +207,17 @@ def test_a_run_sends_the_planned_bytes_and_keeps_its_examples(tmp_path, monkeypa
     study.train()
     size = sent[HELD_OUT] + sent[EXAMPLES]
     training = sent["activations"] + sent["gradients"] + sent["batch"]
-    assert 0.04 < size / (size + training) <= 0.05
+    own = read(text, tmp_path / "site0")
+    planned = plan(text, own.description, own.data).budget.count_uploads()
+    count = -(-len(own.data.held_out()["x"]) // planned.rows)
+    assert size == pytest.approx(count * planned.microbatch, rel=0.01)
+    assert training == pytest.approx(planned.training, rel=0.01)
     [agreed] = summarize_audit(study.site_dir(0))["agreed"]
     assert f"codec, to site 1: {format_bytes(sent[HELD_OUT] // 2)}" in agreed["text"]
     study.text = text.replace("steps = 31", "steps = 48").replace("evaluate = 16", "")
     each = sent.pop(HELD_OUT) // 2
     study.train_again()
-    assert sent[HELD_OUT] == each and study.coordinator.count("evaluates 12 of")
+    assert sent[HELD_OUT] == each
     assert len(summarize_audit(study.site_dir(0))["agreed"]) == 2
 
 
@@ -269,7 +272,7 @@ def test_a_new_cut_leaves_out_the_files_of_a_replica_but_adds_none(tmp_path):
         choose_serving(load_text(larger)[0], 8).adopt(record, tmp_path)
 
 
-def test_parameters_beyond_the_budget_leave_more_than_one_microbatch(tmp_path):
+def test_the_warning_of_the_cost_names_the_parameters(tmp_path):
     more = "replicas over site { consistency = local(every = 200) }"
     text = write_default(
         tmp_path,
@@ -278,7 +281,7 @@ def test_parameters_beyond_the_budget_leave_more_than_one_microbatch(tmp_path):
         steps=200,
         train="evaluate = 40",
     )
-    study = plan(text, read(text, tmp_path).description)
-    sent = study.budget.count_uploads()
-    assert sent.parameters > 0.06 * sent.training
-    assert study.description["evaluated"] > 2 * sent.rows
+    budget = plan(text, read(text, tmp_path).description).budget
+    [warning] = budget.describe()
+    size = format_bytes(budget.count_uploads().parameters)
+    assert f"with {size} of parameters" in warning
