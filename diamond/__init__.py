@@ -56,6 +56,8 @@ if TYPE_CHECKING:
     )
     from diamond.runtime.core.training.result import TrainingResult as TrainingResult
     from diamond.runtime.extensions.statistics.build import sums as sums
+    from diamond.runtime.failures import DataError as DataError
+    from diamond.runtime.failures import Failure as Failure
     from diamond.runtime.tools.monitoring.tensorboard import tensorboard as tensorboard
     from diamond.search import sweep as sweep
     from diamond.trained import export as export
@@ -81,6 +83,7 @@ _EXPORTS = {
     "runtime.core.data.python.user_data": ["dataset"],
     "runtime.core.models.attention": ["causal_attention"],
     "runtime.extensions.statistics.build": ["sums"],
+    "runtime.failures": ["DataError", "Failure"],
     "runtime.core.training.result": ["TrainingResult"],
     "runtime.tools.monitoring.tensorboard": ["tensorboard"],
     "search": ["sweep"],

@@ -1,5 +1,6 @@
 """The generated pages of the reference are those of the code."""
 
+import builtins
 import doctest
 import importlib
 import re
@@ -102,6 +103,13 @@ def test_every_public_name_is_in_the_api() -> None:
     page = format_api()
     names = [f"`diamond.{name}`" for name in dir(diamond) if name != "exchange"]
     assert [name for name in names if name not in page] == []
+
+
+def test_every_exception_that_the_api_raises_can_be_caught_by_its_name() -> None:
+    text = " ".join(re.findall(r"^\*\*Raises:.*", format_api(), re.MULTILINE))
+    names = set(re.findall(r"`(\w*(?:Error|Failure))`", text)) - set(dir(builtins))
+    assert "Failure" in names
+    assert all(issubclass(getattr(diamond, name), Exception) for name in names)
 
 
 def test_the_examples_of_the_api_use_no_private_module() -> None:
