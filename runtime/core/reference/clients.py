@@ -128,7 +128,8 @@ def focus(axis: ReplicaAxis, state: ReferenceState, client: int) -> ReferenceSta
 
     def substitute(tree: Any) -> Any:
         leaves, treedef = jax.tree.flatten(tree)
-        return treedef.unflatten(own.get(i, x) for i, x in enumerate(leaves))
+        leaves = [own.get(i, x) for i, x in enumerate(leaves)]
+        return jax.tree.unflatten(treedef, leaves)
 
     params, *_, variables = zip(*map(substitute, members), strict=True)
     # A running average would mix the own parameters of all clients.
