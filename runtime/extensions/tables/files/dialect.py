@@ -346,7 +346,8 @@ def _read_lines(path: Path, encoding: str) -> Iterator[str]:
 
 def _read_first_lines(path: Path, encoding: str) -> list[str]:
     """Returns the lines from which a dialect is detected, fewer if they are long."""
-    lines, size = [], 0
+    lines: list[str] = []
+    size = 0
     for line in itertools.islice(_read_lines(path, encoding), MAX_SNIFFED_LINES):
         size += len(line)
         if size > MAX_ROW_BYTES and lines[1:]:

@@ -104,6 +104,7 @@ class Cursor:
     """
 
     is_tentative = False
+    _beginning: Position  # This is the position before the epoch's first item.
 
     def __init__(self, loader: Any) -> None:
         self._loader, self._token = loader, object()
