@@ -104,7 +104,9 @@ def serve(folder: Path, sites: int) -> None:
         for site in range(sites):
             invite = [*DIAMONDC, "invite", "run", f"--site={site}"]
             word = subprocess.check_output(invite, cwd=folder, stderr=log, text=True)
-            started.append(start(f"join {word} --out at{site} --policy open.diamond"))
+            started.append(
+                start(f"join {word} --yes --out at{site} --policy open.diamond")
+            )
         while set(codes := [process.poll() for process in started]) != {0}:
             if any(codes):
                 sys.exit(Path(log.name).read_text())

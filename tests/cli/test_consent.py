@@ -23,7 +23,7 @@ from diamond.runtime.cli.commands import join as join_command
 from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import InvalidSchemeError, RunError, SetupError
 from diamond.runtime.federation.disclosure.statement import describe_run
-from diamond.runtime.federation.messages.protocol import DeclinedError, Piece
+from diamond.runtime.federation.messages.protocol import Piece
 from diamond.runtime.federation.network.authority import Authority
 from diamond.runtime.federation.network.errors import RefusedError
 from diamond.runtime.federation.site import join
@@ -106,11 +106,32 @@ def test_a_changed_heading_is_shown_with_its_lines():
     assert news.splitlines()[3:] == ["  in each of 6 steps:", "    a batch"]
 
 
-def test_a_service_does_not_widen_a_persons_consent(monkeypatch):
+@pytest.mark.parametrize(
+    ("earlier", "options", "answers"),
+    [
+        (Earlier(False), [], []),
+        (Earlier(False, join_command.ASKED), [], []),
+        (Earlier(False, "unattended"), [], []),  # An earlier release has stored this.
+        (Earlier(False), ["--yes"], ["with --yes"]),
+        (Earlier(True, join_command.ASKED), [], [None]),
+    ],
+)
+def test_a_service_needs_yes_or_a_stored_consent(
+    earlier, options, answers, tmp_path, monkeypatch, call
+):
+    given = []
+
+    def join_run(invitation, name, options, progress):
+        given.append(options.ask_consent("the statement", earlier, ""))
+        raise SetupError("enough")
+
     monkeypatch.setattr(sys, "stdin", None)
-    assert join_command._ask(join_command._ask(None)) == "unattended"
-    with pytest.raises(DeclinedError, match="in a terminal, or with --yes"):
-        join_command._ask(join_command.ASKED)
+    monkeypatch.setattr(join, "join_run", join_run)
+    monkeypatch.setattr(signal, "signal", lambda *_: None)
+    authority = Authority.create(tmp_path, name="a", num_sites=2, address="a.example:7")
+    err = call("join", authority.invite(1), *options, "--out", tmp_path / "site")[2]
+    assert given == answers
+    assert ("in a terminal, or with --yes" in " ".join(err.split())) == (not answers)
 
 
 @pytest.mark.slow

@@ -142,7 +142,8 @@ class Study:
         for rank, site in enumerate(self.sites):
             invitation = coordinator.call("invite", RUN, "--site", str(rank)).strip()
             (site.home / POLICY).write_text(policy)
-            site.start("join", invitation, "--policy", POLICY, "--out", RUN, *join)
+            options = "--yes", "--policy", POLICY, "--out", RUN, *join
+            site.start("join", invitation, *options)
 
     def read_events(self, *kinds: str) -> list[Event]:
         """Returns the coordinator's events of some kinds, in their order."""

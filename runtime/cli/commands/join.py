@@ -46,7 +46,7 @@ from diamond.runtime.gpus import PREALLOCATE_ENV, claim_gpu_memory
 
 MAX_MAIL_BYTES = 2**20
 # The audit log records in these words how a consent was given.
-ASKED, UNASKED, BY_FLAG = "at a terminal", "unattended", "with --yes"
+ASKED, BY_FLAG = "at a terminal", "with --yes"
 _TAKE_PART = "take part?"
 _POLICY_WARNING = "without --policy, this site accepts any scheme"
 # A policy would refuse a pipeline, so its site must not be advised to get one.
@@ -81,9 +81,8 @@ _STAGE_WARNING = (
     "--yes",
     "agrees",
     is_flag=True,
-    help="Agree to what the site will send, without being asked. If there is no "
-    "terminal, `join` goes ahead even without this, unless a person has agreed to "
-    "something else before.",
+    help="Agree to what the site will send, without being asked. Without a "
+    "terminal, `join` needs this unless an earlier consent covers the run.",
 )
 @click.option("--agreed-by", metavar="NAME", help="Who agrees, for `diamondc audit`.")
 @click.option(
@@ -346,15 +345,13 @@ def _ask(earlier_how: str | None, details: str = "", question: str = _TAKE_PART)
         if not _confirm(details, question):
             raise DeclinedError("declined; nothing about the data was sent")
         return ASKED
-    # Without a terminal, as when a service starts `join`, nobody can be asked, and the
-    # site normally goes ahead. But if a person agreed earlier to something else, the
-    # site declines instead of widening that consent.
-    if earlier_how in (ASKED, BY_FLAG):
-        raise DeclinedError(
-            "this differs from what the site has agreed to, and none of it was sent: "
-            "join in a terminal, or with --yes"
+    # Without a terminal, as when a service starts `join`, nobody has seen the question.
+    reason = "this needs consent, and there is no terminal to ask in"
+    if earlier_how:
+        reason = (
+            "this differs from what the site has agreed to, and none of it was sent"
         )
-    return UNASKED
+    raise DeclinedError(f"{reason}: join in a terminal, or with --yes")
 
 
 def _name_account() -> str:

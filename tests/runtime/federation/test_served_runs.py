@@ -108,7 +108,7 @@ def test_the_commands_serve_and_join_train_the_simulated_model(consortium, setti
         sites = []
         for site in range(2):
             invitation = Authority.open(study.run_dir).invite(site)
-            words = "join", invitation, "--out=run", "--format=json"
+            words = "join", invitation, "--yes", "--out=run", "--format=json"
             sites.append(start(study.site_dir(site).parent, *words))
         first, second, result = map(read_result, (*sites, server))
     assert first["metrics"] == second["metrics"] == result["metrics"]
