@@ -148,7 +148,10 @@ def loads(
     arguments.check_text(text)
     source = Source("unnamed", text, BaseReader(Path(root)))
     assignments = arguments.list_overrides(overrides)
-    with read_configs_from(str(root)), read_configs_from_hub(_note_warnings):
+    with (
+        contextlib.nullcontext() if root == "." else read_configs_from(str(root)),
+        read_configs_from_hub(_note_warnings),
+    ):
         scheme, diagnostics, _ = load_source(source, assignments)
     _issue_warnings(diagnostics)
     return scheme

@@ -6,26 +6,28 @@ Files are read only through `Source.read_base`, which a text from another machin
 
 import glob
 import os
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import reduce
 from pathlib import Path
-from typing import NoReturn
+from typing import NamedTuple, NoReturn
 
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.diagnostics.wording import shorten
-from diamond.dsl.legality import Finding
+from diamond.dsl.legality.finding import Finding, SchemePath
 from diamond.dsl.merge import merge_files
 from diamond.dsl.source_map import ParsedSource, SourceMap
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.parser import parse
 from diamond.dsl.syntax.spans import shift_spans
+from diamond.dsl.vocabulary.data import get_path_arguments
+from diamond.dsl.vocabulary.external_models.imported import get_folder
+from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
+from diamond.dsl.vocabulary.queries.roles import PARTY, SITE
 from diamond.dsl.vocabulary.scheme import Scheme
 
 MAX_BASES = 16
-DATA_PATHS = ("data", "file"), ("data", "files")
 
 
 def parse_with_bases(source_map: SourceMap) -> ParsedSource:
@@ -99,25 +101,88 @@ def _read_base(path: tree.String, chain: Sequence[Source]) -> Source:
     return base
 
 
+class _InheritedPath(NamedTuple):
+    """A path that a base in another folder names, and that matches files beside it.
+
+    Attributes:
+        setting: The place of the path in the scheme.
+        pattern: The path as it is written.
+        folder: The base's folder.
+        base_files: The real paths that it matches there.
+        own_files: Those that it matches beside the file that is loaded.
+    """
+
+    setting: SchemePath
+    pattern: str
+    folder: Path
+    base_files: set[str]
+    own_files: set[str]
+
+
 def check_inherited_paths(scheme: Scheme, source_map: SourceMap) -> Iterator[Finding]:
     """Warns of data that a base names, and that lies beside it but not beside the file.
 
     Paths start from the folder of the file, which data may not leave.
     """
-    for path, span in source_map.spans.items():
-        if path not in DATA_PATHS or not source_map.is_in_base(span):
-            continue
-        pattern = getattr(scheme.data, path[1]) or ""
-        folder = Path(source_map.sources[source_map.source_index(span)].name).parent
-        first = re.split(r"[/{]", pattern)[0].replace("**", "*")
-        roots = folder, Path(source_map.file.name).parent
-        is_there, is_here = (bool(glob.glob(first, root_dir=x)) for x in roots)  # noqa: PTH207
-        if is_there and not is_here:
+    for path in _iter_inherited_paths(scheme, source_map):
+        if not path.own_files:
             yield Finding(
                 "D018",
-                f"`{shorten(pattern)}` lies beside this base, but paths start from "
-                f"the folder of `{source_map.file.name}`",
-                path,
-                help=f"add `--data-root {folder}`, or move the scheme beside its base",
+                f"`{shorten(path.pattern)}` lies beside this base, but paths start "
+                f"from the folder of `{source_map.file.name}`",
+                path.setting,
+                help=f"add `--data-root {path.folder}`, or move the scheme beside its "
+                "base",
                 severity="warning",
             )
+
+
+def check_ambiguous_paths(scheme: Scheme, source_map: SourceMap) -> Iterator[Finding]:
+    """Rejects a base's path that matches other files beside it than beside the file.
+
+    The base's author has meant the former, and the run would read the latter.
+    """
+    name = source_map.file.name
+    for path in _iter_inherited_paths(scheme, source_map):
+        if path.own_files and path.own_files != path.base_files:
+            yield Finding(
+                "D018",
+                f"`{shorten(path.pattern)}` is ambiguous: it lies both beside this "
+                f"base and beside `{name}`",
+                path.setting,
+                help=f"repeat the setting in `{name}` to read what lies there, or add "
+                f"`--data-root {path.folder}` to read the base's files",
+            )
+
+
+def _iter_inherited_paths(
+    scheme: Scheme, source_map: SourceMap
+) -> Iterator[_InheritedPath]:
+    own_folder = Path(source_map.file.name).parent
+    for setting, pattern in _list_paths(scheme).items():
+        # A list or a term is inherited as a whole, so the setting's span decides.
+        span = source_map.spans.get(setting[:2])
+        if not isinstance(pattern, str) or not span or not source_map.is_in_base(span):
+            continue
+        folder = Path(source_map.sources[source_map.source_index(span)].name).parent
+        if folder != own_folder and (base_files := _match_files(pattern, folder)):
+            own_files = _match_files(pattern, own_folder)
+            yield _InheritedPath(setting, pattern, folder, base_files, own_files)
+
+
+def _list_paths(scheme: Scheme) -> dict[SchemePath, str | float | None]:
+    """Returns the settings that can name files or folders."""
+    data = get_path_arguments(scheme.data)
+    return {
+        **{("data", *name.split(".")): value for name, value in data.items()},
+        ("model", "folder"): get_folder(scheme.model),
+        ("train", "pretrained"): scheme.train.pretrained,
+        ("train", "adapt", "start"): get_adapter_folder(scheme),
+    }
+
+
+def _match_files(pattern: str, folder: Path) -> set[str]:
+    """Returns the real paths that a pattern matches for any site or party."""
+    pattern = pattern.replace(SITE, "[0-9]*").replace(PARTY, "[0-9]*")
+    names = glob.iglob(pattern, root_dir=folder, recursive=True)  # noqa: PTH207
+    return {os.path.realpath(folder / name) for name in names}

@@ -14,9 +14,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from diamond.dsl.bases import parse_with_bases
+from diamond.dsl.bases import check_ambiguous_paths, parse_with_bases
 from diamond.dsl.check.checker import check_file
 from diamond.dsl.check.include import check_preset_optimizers
+from diamond.dsl.check.pretrained import is_root_stated
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Source, Span
 from diamond.dsl.domains import read_domains
@@ -174,6 +175,10 @@ def check_parsed(parsed: ParsedSource, vary: tuple[Domain, ...] = ()) -> LoadRes
     diagnostics = tuple(map(source_map.to_local_spans, ordered))
     if errors or scheme is None:
         raise SchemeError(diagnostics, source)
+    if source_map.bases and not is_root_stated():
+        findings = check_ambiguous_paths(scheme, source_map)
+        if ambiguous := tuple(map(source_map.locate, findings)):
+            raise SchemeError((*diagnostics, *ambiguous), source)
     return LoadResult(scheme, diagnostics, source_map)
 
 

@@ -47,6 +47,11 @@ def locate_configs(locate: Callable[[str], Path]) -> Iterator[None]:
         _LOCATE.reset(token)
 
 
+def is_root_stated() -> bool:
+    """Returns whether the user has said from which folder a scheme's paths start."""
+    return _LOCATE.get() is not None
+
+
 @contextlib.contextmanager
 def fetch_configs(fetch: Callable[[str, Path], None]) -> Iterator[None]:
     """Has the checker call `fetch` with any `OWNER/MODEL@REVISION` and its directory.

@@ -89,3 +89,51 @@ def test_the_workers_of_launch_keep_the_base_that_it_read(
 def test_an_override_is_told_of_a_similar_constant(call, base):
     base.write_text("let nodes = 2; mesh { node = nodes }; replicas over node { }")
     assert "did you mean `nodes`?" in call("check", base, "--set=node=4")[2]
+
+
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        ('data table { files = "d.csv"; target = y }', "d.csv"),
+        ('data table { files = "**/d*.csv"; target = y }', "a/d1.csv"),
+        ('data table { files = "t.csv"; held_out = "d.csv"; target = y }', "d.csv"),
+        ('data arrays { file = "{site}.npz"; partition = files }', "1.npz"),
+        ('data text { sources = [source(name = a, files = "d.txt")] }', "d.txt"),
+        ('data text { tokenizer = "d.json" }', "d.json"),
+        ('let path = "d.csv"; data table { files = path; target = y }', "d.csv"),
+    ],
+)
+def test_a_path_that_both_folders_have_is_ambiguous(base, child, text, name):
+    base.write_text(f"{text}\nmesh {{ site = 2 }}; replicas over site {{ }}")
+    own, inherited = child.parent / name, base.parent / name
+    own.parent.mkdir(exist_ok=True)
+    own.touch()
+    if "**" not in text:  # The base's pattern would reach into the child's folder.
+        diamond.load(child)
+    inherited.parent.mkdir(exist_ok=True)
+    inherited.touch()
+    with pytest.raises(diamond.SchemeError, match=r"base.diamond:1:.* is ambiguous"):
+        diamond.load(child)
+    scheme = diamond.load(child, root=base.parent)
+    child.write_text(f"{CHILD}{text}")
+    assert diamond.load(child) == scheme
+
+
+def test_the_commands_name_an_ambiguous_path(call, base, child, monkeypatch):
+    table = 'table { files = "d.csv"; target = y; batch = 4 }'
+    base.write_text(BASE.replace("digits { batch = n * 16 }", table))
+    (base.parent / "d.csv").write_text("x,y\n" + "1,0\n2,1\n" * 20)
+    code, out, err = call("check", child)
+    assert code == 0 and "lies beside this base" in out + err
+    (own := child.with_name("d.csv")).touch()
+    for command in ("check", "explain", "run"):
+        code, out, err = call(command, child)
+        assert code and "is ambiguous" in out + err and "--data-root" in out + err
+    assert call("compile", child, "--emit=scheme", "--data-root", base.parent)[0] == 0
+    monkeypatch.chdir(child.parent)
+    with pytest.raises(diamond.SchemeError, match="is ambiguous"):
+        diamond.loads(CHILD)
+    diamond.load(child, 'data.files="d.csv"')
+    own.unlink()
+    own.symlink_to(base.parent / "d.csv")
+    diamond.load(child)
