@@ -32,6 +32,8 @@ mesh { site = 2; chip = 2 }
 replicas over site { consistency = local(every = 3, outer = nesterov) }
 replicas over chip { }
 """
+# A host whose name stands for loopback listens for the others only if it is told to.
+LISTEN_ON_ALL = {"JAX_COORDINATOR_BIND_ADDRESS": "0.0.0.0"}
 AFTER_STEP = """\
 import os, signal, time, jax
 from diamond.compiler.program.program import Program
@@ -109,12 +111,15 @@ def test_ordinary_hosts_with_two_processes_each_behind_a_proxy(tmp_path, options
     """Ranks alternate between hosts whose names are aliases of loopback."""
     scheme, out = scheme_in(tmp_path, TINY), tmp_path / "four"
     proxy = {"https_proxy": "http://127.0.0.1:9", "no_proxy": "example.org"}
+    variables = proxy | LISTEN_ON_ALL
     with links.opened(hosts=2) as network:
         for host in network.hosts:
             name_as_debian_does(host)
             add_second_network(host)
         hosts = network.hosts * 2
-        with training_on(hosts, scheme, out, *options, variables=proxy) as processes:
+        with training_on(
+            hosts, scheme, out, *options, variables=variables
+        ) as processes:
             assert "proxy" not in "".join(finish(processes))
     expected = train_alone(scheme, tmp_path / "one")
     assert read_losses(out) == pytest.approx(expected, rel=1e-5)
@@ -154,7 +159,8 @@ def test_nothing_listens_where_no_peer_connects(tmp_path, command):
     with links.opened(hosts=2) as network, contextlib.ExitStack() as stack:
         if command == "run":
             name_as_debian_does(network.hosts[0])
-            processes = stack.enter_context(training_on(network.hosts, scheme, out))
+            training = training_on(network.hosts, scheme, out, variables=LISTEN_ON_ALL)
+            processes = stack.enter_context(training)
             expected = {host.address for host in network.hosts}
         else:
             words = [sys.executable, "-m", "diamond.runtime.cli", "launch", str(scheme)]

@@ -32,7 +32,8 @@ VARIABLES = {
     "FORCE_COLOR": "If set, output has colours even outside a terminal.",
     "JAX_PLATFORMS": "`cpu` keeps a run off the accelerators.",
     "JAX_LOCAL_DEVICE_IDS": "Lists the GPUs of its host that a process may use.",
-    "JAX_COORDINATOR_BIND_ADDRESS": "The address on which process 0 listens.",
+    "JAX_COORDINATOR_BIND_ADDRESS": "The IP address on which process 0 listens, or "
+    "0.0.0.0 for all; by default, that of `--coordinator`.",
     "XLA_CLIENT_MEM_FRACTION": "The share of a GPU's memory for a run; by default 0.9.",
     "XLA_FLAGS": "Goes to XLA. Diamond adds the number of virtual CPU devices.",
 }

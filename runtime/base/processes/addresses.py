@@ -1,7 +1,7 @@
 """Chooses the addresses on which a process listens, so that it exposes no others.
 
 Nothing between the processes of a run is authenticated, so a listener is bound to the
-one address that its peers use whenever that address is known.
+one address that the user has named for its peers.
 """
 
 import ipaddress
@@ -11,6 +11,13 @@ from collections.abc import MutableMapping
 import psutil
 
 from diamond.runtime.failures import SetupError
+
+BIND_ADDRESS_ENV = "JAX_COORDINATOR_BIND_ADDRESS"
+LISTENING_ADVICE = (
+    "put the IP address at which the others reach it into --coordinator, or set "
+    f"{BIND_ADDRESS_ENV} to the one to listen on; 0.0.0.0 means all, and lets anyone "
+    "who reaches this host join"
+)
 
 
 def get_host(address: str) -> str:
@@ -64,33 +71,43 @@ def find_interface_ip(interface: str) -> str:
     return interfaces[interface][0]
 
 
-def find_listening_ip(address: str, interface_ip: str | None) -> str | None:
+def find_listening_ip(address: str, interface_ip: str | None, stated: str = "") -> str:
     """Returns where rank 0 waits for peers that connect to `address`.
+
+    That is an address which the user has named. It stands for all of this host's only
+    if the user has written 0.0.0.0 or `::`.
 
     Args:
         address: The coordinator's `HOST:PORT`.
-        interface_ip: Address of the interface that the user chose, if any.
+        interface_ip: Address of the interface that the user chose, if any. It decides
+            among several addresses of one name.
+        stated: The value of `BIND_ADDRESS_ENV`, with or without a port, if it is set.
 
-    Returns:
-        An IP address, or None for all of this host's, if it cannot know which one its
-        peers will reach: it is behind address translation, or its name is ambiguous.
+    Raises:
+        SetupError: If the name stands for no address of this host, as it does behind
+            address translation.
 
     Example:
         >>> find_listening_ip("127.0.0.1:29500", None)
         '127.0.0.1'
     """
-    host = get_host(address)
-    ips = resolve(host)
-    if ips and all(map(is_loopback, ips)):
-        # Debian and Ubuntu resolve a machine's own name to loopback. Other machines
-        # resolve it differently, unless the chosen interface rules them out.
-        is_local = interface_ip is not None and is_loopback(interface_ip)
-        return ips[0] if is_local or host in ("localhost", *ips) else None
+    named = stated or address
+    has_port = named.count(":") == 1 or "]:" in named
+    host = get_host(named) if has_port else named.strip("[]")
     own_ips = {ip for each in _list_interfaces().values() for ip in each}
-    matches = [ip for ip in ips if ip in own_ips and not is_loopback(ip)]
-    # A client that fails on IPv6 goes on to IPv4, so one address of each is no choice.
-    matches = [ip for ip in matches if ":" not in ip] or matches
-    return matches[0] if len(matches) == 1 else None
+    matches = [
+        ip
+        for ip in resolve(host)
+        if ip in own_ips or is_loopback(ip) or ipaddress.ip_address(ip).is_unspecified
+    ]
+    if not matches:
+        raise SetupError(
+            f"process 0 cannot listen on `{host}`, which is no address of this host: "
+            f"{LISTENING_ADVICE}"
+        )
+    # A client tries all addresses of a name, so one of them is enough.
+    outward = [ip for ip in matches if not is_loopback(ip)] or matches
+    return next((ip for ip in outward if ip == interface_ip), outward[0])
 
 
 def choose_collectives_ip(own_ip: str) -> str | None:

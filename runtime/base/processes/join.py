@@ -11,6 +11,7 @@ import functools
 import os
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 import jax
@@ -27,7 +28,6 @@ from diamond.runtime.failures import SetupError
 WAIT_TIMEOUT_MS = 24 * 3600 * 1000
 # Time that rank 0 grants each other rank to report its error.
 LEAVE_TIMEOUT_MS = 5000
-BIND_ADDRESS_ENV = "JAX_COORDINATOR_BIND_ADDRESS"
 
 
 def join_cluster(
@@ -53,7 +53,8 @@ def join_cluster(
         note: Receives a message if processes are still missing after a few seconds.
 
     Raises:
-        SetupError: If the connection fails or `interface` does not exist.
+        SetupError: If the connection fails, `interface` does not exist, or rank 0 has
+            no address to listen on.
         PeerLostError: If a process does not connect in time.
     """
     interface_ip = addresses.find_interface_ip(interface) if interface else None
@@ -72,12 +73,16 @@ def join_cluster(
             cluster.process_id,
             start_timeout,
         )
-        listening_ip = addresses.find_listening_ip(address, interface_ip)
+        participant = Participant(address, num_processes, rank, run_id)
+        if rank == 0 and num_processes > 1:
+            stated = os.environ.get(addresses.BIND_ADDRESS_ENV, "")
+            listening_ip = addresses.find_listening_ip(address, interface_ip, stated)
+            participant = replace(participant, listening_ip=listening_ip)
         # Our own rendezvous comes first, to give clear errors where JAX would abort.
-        participant = Participant(address, num_processes, rank, run_id, listening_ip)
         meeting = wait_for_processes(participant, start_timeout, note)
-        bind_address = None  # JAX then takes the user's variable, or all addresses.
-        if meeting.coordinator_ip and BIND_ADDRESS_ENV not in os.environ:
+        # Without an address to bind, JAX would listen on all.
+        bind_address = addresses.replace_host(address, participant.listening_ip)
+        if meeting.coordinator_ip:
             address = addresses.replace_host(address, meeting.coordinator_ip)
             bind_address = address
         # The rendezvous has just shown that the coordinator is reachable directly.

@@ -20,7 +20,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from diamond.runtime.base.processes.addresses import get_host, is_loopback
+from diamond.runtime.base.processes.addresses import (
+    LISTENING_ADVICE,
+    get_host,
+    is_loopback,
+)
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.failures import PeerLostError, PortInUseError, SetupError
@@ -45,14 +49,14 @@ class Participant:
         num_processes: Expected total number of processes.
         rank: Index of this process.
         run_id: Identifier that must be equal across the processes.
-        listening_ip: The address on which rank 0 listens, or None for all.
+        listening_ip: The address on which rank 0 listens.
     """
 
     address: str
     num_processes: int
     rank: int
     run_id: str
-    listening_ip: str | None = None
+    listening_ip: str = "127.0.0.1"
 
     @property
     def port(self) -> int:
@@ -108,6 +112,12 @@ def _run_server(local: Participant, start_timeout: float, note: NoteFn) -> Meeti
     peers: dict[int, socket.socket] = {}  # Keyed by rank.
     deadline = time.monotonic() + start_timeout
     notice_time = time.monotonic() + NOTICE_DELAY_SECONDS
+    # Other hosts may resolve a name differently. Debian and Ubuntu, for example, make a
+    # host's own name stand for loopback.
+    advice = ""
+    if get_host(local.address) not in (local.listening_ip, "localhost"):
+        advice = f"; process 0 listens on {local.listening_ip}"
+        advice += f": {LISTENING_ADVICE}" * is_loopback(local.listening_ip)
     with _listen(local.listening_ip, local.port) as listener:
         while len(peers) < local.num_processes - 1:
             missing = _describe_missing(peers, local.num_processes)
@@ -115,13 +125,13 @@ def _run_server(local: Participant, start_timeout: float, note: NoteFn) -> Meeti
             if now >= deadline:
                 reason = (
                     f"{missing} did not connect to {local.address} within "
-                    f"{start_timeout:.0f} s"
+                    f"{start_timeout:.0f} s{advice}"
                 )
                 _broadcast(peers, refusal=reason, is_late=True)
                 raise PeerLostError(reason)
             if now >= notice_time:
                 notice_time = deadline  # Notify only once.
-                text = f"waiting for {missing} at {local.address}"
+                text = f"waiting for {missing} at {local.address}{advice}"
                 note(text)
                 _broadcast(peers, note=text)
             timeout = min(notice_time, deadline) - now
@@ -154,13 +164,13 @@ def _describe_missing(peers: Mapping[int, socket.socket], num_processes: int) ->
     return f"{len(ranks)} of {num_processes} processes ({names})"
 
 
-def _listen(ip: str | None, port: int) -> socket.socket:
-    """Listens on `ip`, or on all addresses, of IPv6 too if the host supports it."""
-    is_dual_stack = ip in (None, "::") and socket.has_dualstack_ipv6()
-    family = socket.AF_INET6 if is_dual_stack or ":" in (ip or "") else socket.AF_INET
+def _listen(ip: str, port: int) -> socket.socket:
+    """Listens on `ip`, where `::` includes IPv4's addresses if the host supports it."""
+    is_dual_stack = ip == "::" and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     try:
         return socket.create_server(
-            (ip or "", port), family=family, dualstack_ipv6=is_dual_stack
+            (ip, port), family=family, dualstack_ipv6=is_dual_stack
         )
     except OSError as error:
         advice = "choose another port for all processes with --coordinator HOST:PORT"

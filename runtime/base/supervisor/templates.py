@@ -176,6 +176,12 @@ spec:
             - "--coordinator={name}-0.{name}:{K8S_COORDINATOR_PORT}"
             - "--num-processes={job.num_hosts}"
             - "--process-id=$(JOB_COMPLETION_INDEX)"
+          env:
+            # The first pod listens here, since DNS may not know its name yet.
+            - name: JAX_COORDINATOR_BIND_ADDRESS
+              valueFrom:
+                fieldRef:
+                  fieldPath: status.podIP
           resources:
             limits:
               # Omit this on CPUs.

@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from diamond.runtime.base.processes import addresses, rendezvous
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import PeerLostError, SetupError
 
 NAMES = {"localhost": ["127.0.0.1"], "node": ["10.0.0.1"], "debian": ["127.0.1.1"]}
 NAMES |= {"both": ["127.0.1.1", "10.0.0.1"], "public": ["203.0.113.9"], "pending": []}
@@ -29,18 +29,44 @@ def host(monkeypatch):
         ("both", None, "10.0.0.1"),
         ("node", "10.9.0.1", "10.0.0.1"),  # Only the arrays take the fast network.
         ("debian", "127.0.0.1", "127.0.1.1"),
-        ("debian", "10.9.0.1", None),
-        ("public", "10.9.0.1", None),
-        ("twice", None, None),
-        ("debian", None, None),
-        ("public", None, None),
-        ("pending", None, None),
+        ("debian", "10.9.0.1", "127.0.1.1"),
+        ("debian", None, "127.0.1.1"),
+        ("twice", None, "10.9.0.1"),
+        ("twice", "10.0.0.1", "10.0.0.1"),
+        ("0.0.0.0", None, "0.0.0.0"),
     ],
 )
 def test_the_coordinator_listens_where_it_is_reached(
     coordinator, interface_ip, expected
 ):
     assert addresses.find_listening_ip(f"{coordinator}:1", interface_ip) == expected
+
+
+@pytest.mark.parametrize("name", ["public", "pending"])
+@pytest.mark.parametrize("interface_ip", [None, "10.9.0.1"])
+def test_a_name_of_no_own_address_is_refused(name, interface_ip):
+    with pytest.raises(SetupError, match="or set JAX_COORDINATOR_BIND_ADDRESS"):
+        addresses.find_listening_ip(f"{name}:1", interface_ip)
+
+
+@pytest.mark.parametrize(
+    ("stated", "expected"),
+    [
+        ("10.9.0.1", "10.9.0.1"),
+        ("node:1", "10.0.0.1"),
+        ("0.0.0.0", "0.0.0.0"),
+        ("::", "::"),
+        ("[::]:1", "::"),
+    ],
+)
+def test_the_user_says_where_to_listen(stated, expected):
+    assert addresses.find_listening_ip("public:1", None, stated) == expected
+
+
+def test_a_name_that_stands_for_loopback_is_explained():
+    first = rendezvous.Participant("debian:0", 2, 0, "tiny", "127.0.0.1")
+    with pytest.raises(PeerLostError, match=r"listens on 127\.0\.0\.1: .*BIND_ADDRESS"):
+        rendezvous.wait_for_processes(first, 0, print)
 
 
 def test_the_rendezvous_binds_that_address_alone():

@@ -53,6 +53,13 @@ def test_kubernetes_has_a_pod_a_host():
     text = TEMPLATES["k8s"](JOB)
     assert "completions: 4\n  parallelism: 4\n  completionMode: Indexed" in text
     assert '"--coordinator=two-sites-0.two-sites:29500"' in text
+    _, job = yaml.safe_load_all(text)
+    assert job["spec"]["template"]["spec"]["containers"][0]["env"] == [
+        {
+            "name": "JAX_COORDINATOR_BIND_ADDRESS",
+            "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}},
+        }
+    ]
     assert '- "x=\\"y\\""' in text
 
 
