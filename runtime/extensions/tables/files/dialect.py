@@ -382,7 +382,7 @@ def _read_records(
     with contextlib.suppress(csv.Error):
         for cells in reader:
             if any(map(str.strip, cells)):
-                yield Record(last_line + 1, reader.line_num, cells)
+                yield Record(last_line + 1, reader.line_num, cells[: MAX_COLUMNS + 1])
             if len(cells) > MAX_COLUMNS:
                 return
             last_line = reader.line_num

@@ -14,9 +14,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from diamond.runtime.base.storage.caches.rule import Stamp, stamp_file
+from diamond.runtime.extensions.tables.files.dialect import MAX_COLUMNS
 
 # Parquet footers with many row groups are large, so only recent ones are cached.
 FOOTER_CACHE_SIZE = 32
+# A footer lists the fields and the row groups, and each takes 3 kB to parse. So a list
+# of twice the limit on columns is refused before it is parsed.
+MAX_FOOTER_ITEMS = 2 * MAX_COLUMNS
 # Each column gets a buffer of this size when a row group is read in slabs.
 BUFFER_BYTES = 2**16
 # The schema's metadata has the vector length of parsed libsvm data under this key.
@@ -59,7 +63,16 @@ class ParquetReader:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        with pq.ParquetFile(path) as file:
+        try:
+            file = pq.ParquetFile(path, thrift_container_size_limit=MAX_FOOTER_ITEMS)
+        except OSError as error:
+            if "Exceeded size limit" not in str(error):
+                raise
+            raise ValueError(
+                f"it has more than {MAX_COLUMNS:,} columns or {MAX_FOOTER_ITEMS:,} row "
+                "groups: write it again with fewer"
+            ) from error
+        with file:
             footer = file.metadata
             self.schema = file.schema_arrow
         groups = range(footer.num_row_groups)

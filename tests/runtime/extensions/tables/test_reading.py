@@ -19,7 +19,7 @@ from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.data import DataError
 from diamond.runtime.core.data.options import ReadOptions
-from diamond.runtime.extensions.tables.files import dialect
+from diamond.runtime.extensions.tables.files import dialect, formats
 from diamond.runtime.inference.new_examples import read_new_examples
 from diamond.runtime.inference.trained_run import TrainedRun
 from diamond.runtime.tools.explanation.sections import explain_session
@@ -242,6 +242,13 @@ def test_columns_are_read_up_to_the_limit(tmp_path, monkeypatch, name):
     monkeypatch.delattr("pyarrow.json.read_json")
     with pytest.raises(DataError, match=f"{name} has more than 4 columns"):
         read_columns("a", "b", "c")
+
+
+def test_a_very_wide_parquet_file_is_refused_by_its_footer(tmp_path, monkeypatch):
+    monkeypatch.setattr(formats, "MAX_FOOTER_ITEMS", 8)
+    columns = {name: [0, 1] for name in "abcdefghxy"}
+    with pytest.raises(DataError, match="more than 65,536 columns or 8 row groups"):
+        read(tmp_path, {"a.parquet": columns})
 
 
 def test_a_very_wide_line_is_not_split_to_its_end(tmp_path, monkeypatch):
