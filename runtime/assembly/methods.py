@@ -77,7 +77,9 @@ def may_save_unasked(scheme: Scheme, has_policy: bool) -> bool:
     return not (has_policy and find_inter_site_axis(scheme))
 
 
-def choose_default_checkpoint(scheme: Scheme, has_policy: bool) -> int | None:
+def choose_default_checkpoint(
+    scheme: Scheme, has_policy: bool, run: RunDirectory
+) -> int | None:
     """Returns the steps between checkpoints of a private run that sets none, or None.
 
     Saving by the clock is not enough for such a run. A crash could cost it more steps
@@ -87,9 +89,12 @@ def choose_default_checkpoint(scheme: Scheme, has_policy: bool) -> int | None:
         return None
     if not may_save_unasked(scheme, has_policy):
         return None
+    from diamond.runtime.extensions.privacy.ledger import read_ledger
     from diamond.runtime.extensions.privacy.spare_steps import choose_checkpoint
 
-    return choose_checkpoint(scheme.train.steps)
+    booking = next(iter(read_ledger(run.path / PRIVACY_FILE).runs.values()), None)
+    saved_step = max(run.list_saved_steps(), default=0)
+    return choose_checkpoint(scheme.train.steps, booking, saved_step)
 
 
 def check_private_start(

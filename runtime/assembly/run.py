@@ -147,13 +147,11 @@ def run_session(
         shows_start = not wishes[0][0] and not any(limited for _, limited in wishes)
     # All processes evaluate and save together, so one site's policy holds for them all.
     has_policy = any(peers.all_gather(bool(policies)))
-    checkpoint = choose_default_checkpoint(scheme, has_policy)
     schedule = make_schedule(scheme.train)
     if not may_save_unasked(scheme, has_policy):
         schedule = replace(schedule, save_seconds=None)
     schedule = replace(
         schedule,
-        checkpoint_every=checkpoint or scheme.train.checkpoint,
         limits=limits,
         min_loss_steps=min_loss_steps,
         may_resize=may_resize,
@@ -179,11 +177,15 @@ def run_session(
     with opened_run as run, explain_memory:
         check_sites(session, run, progress.note)
         pin_pretrained(session, run, progress.note, branch_from)
+        checkpoint = peers.run_on_first(
+            lambda: choose_default_checkpoint(scheme, has_policy, run)
+        )
         with fail_together(peers):
             batches = open_batches(
                 session, run, policies, progress.note, checkpoint=checkpoint
             )
         if checkpoint:
+            schedule = replace(schedule, checkpoint_every=checkpoint)
             interval = "step" if checkpoint == 1 else f"{checkpoint:,} steps"
             progress.note(
                 f"saving a checkpoint every {interval}, so that a crash "

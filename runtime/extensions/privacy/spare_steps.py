@@ -33,7 +33,9 @@ def count_allowed_steps(steps: int) -> int:
     return steps + max(math.ceil(SPARE_SHARE * steps), MIN_SPARE)
 
 
-def choose_checkpoint(steps: int) -> int | None:
+def choose_checkpoint(
+    steps: int, booking: Booking | None = None, saved_step: int = 0
+) -> int | None:
     """Returns the most steps between checkpoints with which a run survives any crash.
 
     The result is None for a run so short that its spare steps let it start anew. A run
@@ -41,14 +43,19 @@ def choose_checkpoint(steps: int) -> int | None:
     That takes time, but a budget that is used up cannot be had again. This holds for a
     run without a coordinator.
 
+    A run that resumes passes its `booking` and its newest checkpoint's step. It saves
+    more often if earlier crashes have left it fewer spare steps.
+
     Example:
         >>> [choose_checkpoint(steps) for steps in (5, 100, 200, 4000)]
         [None, 1, 6, 192]
     """
-    allowed = count_allowed_steps(steps)
-    spare = allowed - steps
+    allowed, num_repeated = count_allowed_steps(steps), 0
+    if booking and booking.num_drawn:
+        allowed, num_repeated = booking.steps, booking.num_drawn - saved_step
+    spare = allowed - steps - num_repeated
     interval = spare - DEFAULT_DEPTH - (count_reserved(allowed) - 1)
-    return interval if steps > spare else None
+    return max(interval, 1) if steps > spare else None
 
 
 def choose_served_checkpoint(scheme: Scheme) -> int | None:

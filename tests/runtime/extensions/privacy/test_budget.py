@@ -26,7 +26,7 @@ from diamond.runtime.extensions.policy.daily_limit import collect_policies
 from diamond.runtime.extensions.privacy import sampling
 from diamond.runtime.extensions.privacy.accounting import Mechanism, compute_epsilon
 from diamond.runtime.extensions.privacy.budget import check_budgets, open_batches
-from diamond.runtime.extensions.privacy.ledger import edit_ledger, read_ledger
+from diamond.runtime.extensions.privacy.ledger import Booking, edit_ledger, read_ledger
 from diamond.runtime.failures import DataError, RunInterruptedError, SetupError
 from tests.helpers.private import write_private
 
@@ -413,8 +413,9 @@ def test_a_run_without_checkpoint_survives_a_crash(
         code, _, notes = call("run a.diamond")
     assert code == 3 and "the disk is gone" in notes
     shutil.rmtree(f"runs/a/checkpoints/step-{last:08}")  # A kill would not have saved.
-    code, out, _ = call("run a.diamond --format json")
+    code, out, resumed = call("run a.diamond --format json")
     assert code == 0 and json.loads(out)["steps"] == steps
+    assert "a checkpoint every step," in resumed
     assert f"a checkpoint every {interval}," in notes and "steps are spare" not in notes
 
 
@@ -431,8 +432,19 @@ def test_a_run_without_checkpoint_survives_a_crash(
     ],
 )
 def test_the_default_checkpoint_yields_to_scheme_and_policy(
-    train, sites, has_policy, expected
+    train, sites, has_policy, expected, tmp_path
 ):
     layout = f"mesh {{ site = {sites} }}\nreplicas over site {{ }}"
     scheme, _ = load_text(write_private(layout, train=train))
-    assert choose_default_checkpoint(scheme, has_policy) == expected
+    run = RunDirectory(tmp_path)
+    assert choose_default_checkpoint(scheme, has_policy, run) == expected
+
+
+@pytest.mark.parametrize(("num_drawn", "expected"), [(94, 94), (184, 4), (194, 1)])
+def test_a_run_saves_more_often_after_a_crash(tmp_path, num_drawn, expected):
+    text = write_private(train="steps = 2000")
+    with edit_ledger(tmp_path / "privacy.json") as ledger:
+        ledger.runs = {"a": Booking(3, 1e-5, 2100, {}, drawn={"0": num_drawn})}
+    add_checkpoint(tmp_path, 94)
+    scheme, run = load_text(text)[0], RunDirectory(tmp_path)
+    assert choose_default_checkpoint(scheme, False, run) == expected
