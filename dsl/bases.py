@@ -102,21 +102,19 @@ def _read_base(path: tree.String, chain: Sequence[Source]) -> Source:
 
 
 class _InheritedPath(NamedTuple):
-    """A path that a base in another folder names, and that matches files beside it.
+    """A path that a base in another folder names.
 
     Attributes:
         setting: The place of the path in the scheme.
         pattern: The path as it is written.
         folder: The base's folder.
-        base_files: The real paths that it matches there.
-        own_files: Those that it matches beside the file that is loaded.
+        own_folder: That of the file that is loaded, from which the path starts.
     """
 
     setting: SchemePath
     pattern: str
     folder: Path
-    base_files: set[str]
-    own_files: set[str]
+    own_folder: Path
 
 
 def check_inherited_paths(scheme: Scheme, source_map: SourceMap) -> Iterator[Finding]:
@@ -125,7 +123,11 @@ def check_inherited_paths(scheme: Scheme, source_map: SourceMap) -> Iterator[Fin
     Paths start from the folder of the file, which data may not leave.
     """
     for path in _iter_inherited_paths(scheme, source_map):
-        if not path.own_files:
+        # The first part is enough, since the files may not have been written yet.
+        first = path.pattern.partition("/")[0].replace("**", "*")
+        if _match_files(first, path.folder) and not _match_files(
+            first, path.own_folder
+        ):
             yield Finding(
                 "D018",
                 f"`{shorten(path.pattern)}` lies beside this base, but paths start "
@@ -144,7 +146,9 @@ def check_ambiguous_paths(scheme: Scheme, source_map: SourceMap) -> Iterator[Fin
     """
     name = source_map.file.name
     for path in _iter_inherited_paths(scheme, source_map):
-        if path.own_files and path.own_files != path.base_files:
+        base_files = _match_files(path.pattern, path.folder)
+        own_files = base_files and _match_files(path.pattern, path.own_folder)
+        if own_files and own_files != base_files:
             yield Finding(
                 "D018",
                 f"`{shorten(path.pattern)}` is ambiguous: it lies both beside this "
@@ -165,9 +169,8 @@ def _iter_inherited_paths(
         if not isinstance(pattern, str) or not span or not source_map.is_in_base(span):
             continue
         folder = Path(source_map.sources[source_map.source_index(span)].name).parent
-        if folder != own_folder and (base_files := _match_files(pattern, folder)):
-            own_files = _match_files(pattern, own_folder)
-            yield _InheritedPath(setting, pattern, folder, base_files, own_files)
+        if folder != own_folder:
+            yield _InheritedPath(setting, pattern, folder, own_folder)
 
 
 def _list_paths(scheme: Scheme) -> dict[SchemePath, str | float | None]:
