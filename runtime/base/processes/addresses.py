@@ -80,7 +80,7 @@ def find_listening_ip(address: str, interface_ip: str | None, stated: str = "") 
     Args:
         address: The coordinator's `HOST:PORT`.
         interface_ip: Address of the interface that the user chose, if any. It decides
-            among several addresses of one name.
+            among several addresses of one name, and for a name that only has loopback.
         stated: The value of `BIND_ADDRESS_ENV`, with or without a port, if it is set.
 
     Raises:
@@ -106,7 +106,12 @@ def find_listening_ip(address: str, interface_ip: str | None, stated: str = "") 
             f"{LISTENING_ADVICE}"
         )
     # A client tries all addresses of a name, so one of them is enough.
-    outward = [ip for ip in matches if not is_loopback(ip)] or matches
+    outward = [ip for ip in matches if not is_loopback(ip)]
+    # Debian and Ubuntu make a host's own name stand for loopback, on that host alone.
+    is_own_name = not (outward or host in ("localhost", *matches))
+    if is_own_name and interface_ip and not is_loopback(interface_ip):
+        return interface_ip
+    outward = outward or matches
     return next((ip for ip in outward if ip == interface_ip), outward[0])
 
 

@@ -29,7 +29,7 @@ def host(monkeypatch):
         ("both", None, "10.0.0.1"),
         ("node", "10.9.0.1", "10.0.0.1"),  # Only the arrays take the fast network.
         ("debian", "127.0.0.1", "127.0.1.1"),
-        ("debian", "10.9.0.1", "127.0.1.1"),
+        ("debian", "10.9.0.1", "10.9.0.1"),
         ("debian", None, "127.0.1.1"),
         ("twice", None, "10.9.0.1"),
         ("twice", "10.0.0.1", "10.0.0.1"),
