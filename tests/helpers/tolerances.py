@@ -27,17 +27,17 @@ class Tolerance(NamedTuple):
 
 TOLERANCES = {
     # A folded scheme's losses and parameters, against the reference engine on a CPU.
-    "scheme in fp64": Tolerance(1e-9, h200=None, cpu=None),
-    "scheme in fp32": Tolerance(1e-5, h200=None, cpu=None),
+    "scheme in fp64": Tolerance(1e-9, h200=None, cpu=6.5e-15),
+    "scheme in fp32": Tolerance(1e-5, h200=None, cpu=1.1e-7),
     # A kernel's output and gradients in bf16, against its plain function in fp32. One
     # rounding to bf16 gives an error of 0.002.
-    "attention": Tolerance(0.01, h200=None, cpu=None),
-    "loss": Tolerance(0.01, h200=None, cpu=None),
-    "experts": Tolerance(0.01, h200=None, cpu=None),
-    "packed product": Tolerance(0.01, h200=None, cpu=None),
+    "attention": Tolerance(0.01, h200=None, cpu=0.005),
+    "loss": Tolerance(0.01, h200=None, cpu=0.0023),
+    "experts": Tolerance(0.01, h200=None, cpu=0.0029),
+    "packed product": Tolerance(0.01, h200=None, cpu=0.0027),
     # Rounding two normal operands gives 0.013 in `int8`, and 0.038 in `fp8`.
-    "int8 product": Tolerance(0.02, h200=None, cpu=None),
-    "fp8 product": Tolerance(0.05, h200=None, cpu=None),
+    "int8 product": Tolerance(0.02, h200=None, cpu=0.0092),
+    "fp8 product": Tolerance(0.05, h200=None, cpu=0.038),
 }
 
 
