@@ -76,12 +76,13 @@ class Target(NamedTuple):
     Attributes:
         value: The quality. An infinite one is never reached, and gives a whole curve.
         metric: A name that evaluations report, or `training_loss`.
-        rises: Whether higher values are better.
+        rises: Whether higher values are better, or None if nothing tells that.
+            `check_measurable` refuses such a target, once it has checked the name.
     """
 
     value: float
     metric: str = "loss"
-    rises: bool = False
+    rises: bool | None = False
 
     @property
     def judges_average(self) -> bool:
@@ -101,17 +102,9 @@ def describe_metric(metric: str) -> str:
 
 
 def make_target(criterion: Best, value: float | None = None) -> Target:
-    """Returns a target for a metric. Without a value, it is never reached.
-
-    Raises:
-        SetupError: If it is unknown from which side the value is to be reached.
-    """
-    name = criterion.metric
-    if value is not None and not (criterion.better or has_direction(name)):
-        raise SetupError(
-            f"is a lower or a higher `{name}` better? Write `--to '{name}<{value:g}'` "
-            "or `>`, or give `Best` its `better`"
-        )
+    """Returns a target for a metric. Without a value, it is never reached."""
+    if value is not None and not (criterion.better or has_direction(criterion.metric)):
+        return Target(value, criterion.metric, rises=None)
     rises = not is_lower_better(criterion)
     if value is None:
         value = math.inf if rises else -math.inf
@@ -281,6 +274,12 @@ def check_measurable(
         raise InvalidSchemeError(
             f"evaluations report {join_words(names, 'and')}, not `{target.metric}`: "
             "choose one of these, or add to `train.metrics`"
+        )
+    if target.rises is None:
+        raise SetupError(
+            f"is a lower or a higher `{target.metric}` better? Say so as in `--to "
+            f"'{target.metric}<1'`, in a sweep as in `--metric {target.metric}:lower`, "
+            "or in Python with the `better` of `Best`"
         )
     preflight.check_data(session.data, session.task, session.scheme.train.steps)
 

@@ -28,7 +28,7 @@ from diamond.dsl.load import LoadResult, load_source
 from diamond.dsl.overrides import read_path
 from diamond.dsl.support import list_objections
 from diamond.dsl.vocabulary import Best, Scheme
-from diamond.dsl.vocabulary.evaluation import has_direction, is_lower_better
+from diamond.dsl.vocabulary.evaluation import is_lower_better
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.vary import Choice, Domain, shorten_path
 from diamond.runtime.assembly.session import open_session
@@ -52,7 +52,7 @@ from diamond.runtime.devices import keep_precision
 from diamond.runtime.extensions.policy.daily_limit import check_varied
 from diamond.runtime.extensions.privacy.ledger import Booking, read_ledger
 from diamond.runtime.failures import InvalidSchemeError, SetupError
-from diamond.runtime.tools.comparison.curves import Target, check_measurable
+from diamond.runtime.tools.comparison.curves import check_measurable, make_target
 from diamond.runtime.tools.comparison.identity import (
     NO_PLUGINS,
     PluginDigests,
@@ -163,11 +163,6 @@ class Search(Standings):
         scheme, _, source_map = subject.start
         self.subject, self.options = subject, options
         criterion = options.criterion or scheme.train.keep or Best()
-        if not (criterion.better or has_direction(criterion.metric)):
-            raise SetupError(
-                f"is a lower or a higher `{criterion.metric}` better? Write `--metric "
-                f"{criterion.metric}:lower` or `:higher`, or give `Best` its `better`"
-            )
         sign = 1 if is_lower_better(criterion) else -1
         super().__init__(scheme.name, criterion.metric, sign, subject.domains)
         self.history: list[tuple[float, float]] = []
@@ -192,7 +187,7 @@ class Search(Standings):
         self.programs = Programs(opener, paths, self._take_shortcuts)
         with keep_precision(), source_map.locate_errors():
             session = self.programs.prepare(scheme)
-            check_measurable(session, Target(0, self.metric))
+            check_measurable(session, make_target(criterion, 0))
             self.held_out = hash_held_out(session)
             training = identify_training(session, root, options.plugins, self.held_out)
             code = training.code | _digest_listed_code(subject, opener)

@@ -23,7 +23,7 @@ def test_a_run_that_stops_early_keeps_its_best_step(tmp_path):
 
 def test_a_search_and_a_target_need_the_direction_of_an_own_metric(tmp_path):
     scheme = diamond.loads(SCHEME % "" + "\nvary { train.optimizer.lr = [0.1, 0.2] }")
+    metrics = {"brier": lambda outputs, batch: 0.0}
     with pytest.raises(SetupError, match="--metric brier:lower"):
-        diamond.sweep(scheme, tmp_path, metric="brier")
-    with pytest.raises(SetupError, match=r"--to 'brier<0\.2'"):
-        make_target(diamond.Best("brier"), 0.2)
+        diamond.sweep(scheme, tmp_path, metric="brier", metrics=metrics)
+    assert make_target(diamond.Best("brier"), 0.2).rises is None
