@@ -71,9 +71,11 @@ test-changed: extras
 	$(WITH_EXTRAS) $(SLOW_PYTEST) --concerned $(NUM_CONCERNED) \
 	  $(if $(SINCE),--since $(SINCE))
 
-# The workers share the GPU, and XLA compiles as it does for users. Without a GPU, JAX
-# refuses to start. XLA's own cache is off, since it fails under several writers.
+# The workers share the GPU, and XLA compiles as it does for users. XLA's own cache is
+# off, since it fails under several writers. Without a GPU, the tests would pass on the CPU.
 test-gpu: $(VENV)/cuda
+	@PYTHONPATH="$(CURDIR)/$<" XLA_PYTHON_CLIENT_PREALLOCATE=false $(BIN)/python -c \
+	  'import jax, sys; sys.exit(jax.default_backend() != "gpu" and "JAX finds no GPU" or 0)'
 	PYTHONPATH="$(CURDIR)/$<" JAX_PLATFORMS=cuda,cpu XLA_PYTHON_CLIENT_PREALLOCATE=false \
 	  XLA_FLAGS=--xla_force_host_platform_device_count=8 \
 	  JAX_PERSISTENT_CACHE_ENABLE_XLA_CACHES=none \

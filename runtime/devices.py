@@ -196,7 +196,12 @@ def prepare_devices(
         reason += "; add `cpu` to JAX_PLATFORMS" if on_cpu and platforms else ""
         raise SetupError(f"JAX found no device{setting}{reason}") from error
 
-    platform = devices[0].platform
+    platform, wanted = devices[0].platform, jax.config.values["jax_platforms"] or ""
+    # On a machine without a GPU, JAX skips `cuda` in silence.
+    if platform == "cpu" and wanted.startswith("cuda") and not on_cpu:
+        raise SetupError(
+            f"JAX found no GPU (JAX_PLATFORMS={wanted}): unset that to use the CPU"
+        )
     set_precision(precision, platform)
     if platform == "cpu":
         num_local = num_virtual

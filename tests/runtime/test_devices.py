@@ -163,3 +163,12 @@ def test_one_heap_serves_only_steps_on_the_cpu(
     finally:
         jax.config.update("jax_platforms", before)
     assert events == ["kept"] * is_kept + ["started"]
+
+
+def test_a_gpu_that_is_asked_for_must_be_there(monkeypatch):
+    jax.devices()  # As without a GPU, JAX has started on the CPU alone.
+    values = jax.config.values | {"jax_platforms": "cuda,cpu"}
+    monkeypatch.setattr(type(jax.config), "values", values)
+    with pytest.raises(SetupError, match=r"no GPU \(JAX_PLATFORMS=cuda,cpu\)"):
+        devices.prepare_devices(1)
+    assert devices.prepare_devices(1, on_cpu=True)
