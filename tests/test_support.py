@@ -214,6 +214,8 @@ OTHER_REFUSALS = {
     "runtime/core/data/python/user_datasets.py": 1,
     # This one depends on what a stored run contains.
     "runtime/core/training/engine.py": 1,
+    # This one depends on how many GPUs the machine has.
+    "runtime/gpus.py": 1,
     # This one says that a scheme has nothing to search.
     "runtime/tools/sweeps/search.py": 1,
     # This one is about the value of a flag, whatever the scheme is.
