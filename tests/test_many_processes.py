@@ -197,6 +197,8 @@ def test_two_processes_train_what_one_does(tmp_path, name):
     result = json.loads(output)
     metrics = session.program.evaluate(one, session.data.held_out())
     assert len(metrics) == 5
+    # The run measures how far loose replicas are apart, and `evaluate` does not.
+    result["metrics"].pop("replica_distance", None)
     assert result["metrics"] == pytest.approx(metrics, rel=1e-6)
     losses = losses_of(tmp_path / "one")
     assert len(losses) > 1
