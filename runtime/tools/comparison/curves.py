@@ -278,8 +278,8 @@ def check_measurable(
     if target.rises is None:
         raise SetupError(
             f"is a lower or a higher `{target.metric}` better? Say so as in `--to "
-            f"'{target.metric}<1'`, in a sweep as in `--metric {target.metric}:lower`, "
-            "or in Python with the `better` of `Best`"
+            f"'{target.metric}<=1'`, in a sweep as in `--metric "
+            f"{target.metric}:lower`, or in Python with the `better` of `Best`"
         )
     preflight.check_data(session.data, session.task, session.scheme.train.steps)
 

@@ -1,10 +1,12 @@
 """A run's result is the step that is best in the direction that its user means."""
 
 import json
+import re
 
 import pytest
 
 import diamond
+from diamond.runtime.cli.commands.compare import _parse_target
 from diamond.runtime.failures import SetupError
 from diamond.runtime.tools.comparison.curves import make_target
 
@@ -24,6 +26,8 @@ def test_a_run_that_stops_early_keeps_its_best_step(tmp_path):
 def test_a_search_and_a_target_need_the_direction_of_an_own_metric(tmp_path):
     scheme = diamond.loads(SCHEME % "" + "\nvary { train.optimizer.lr = [0.1, 0.2] }")
     metrics = {"brier": lambda outputs, batch: 0.0}
-    with pytest.raises(SetupError, match="--metric brier:lower"):
+    with pytest.raises(SetupError, match="--metric brier:lower") as refusal:
         diamond.sweep(scheme, tmp_path, metric="brier", metrics=metrics)
     assert make_target(diamond.Best("brier"), 0.2).rises is None
+    advice = re.search("--to '(.*)'", str(refusal.value))[1]
+    assert _parse_target(None, None, advice).rises is False
