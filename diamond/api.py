@@ -76,6 +76,7 @@ from diamond.runtime.core.data.python.user_datasets import (
 )
 from diamond.runtime.core.tasks.lengths import convert_lengths
 from diamond.runtime.core.tasks.sums_contract import Sums
+from diamond.runtime.core.tasks.user_code.user_codec import check_codec_padding
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from diamond.runtime.core.training.metrics import MetricsCallback
 from diamond.runtime.core.training.options import count_mesh_devices
@@ -310,6 +311,7 @@ def compile(
         task = build_task(
             scheme, parts, examples, ReadOptions(root, log=warnings.warn)
         ).task
+        check_codec_padding(scheme)
         program = build_program(scheme, task, shapes, chosen, overlap=overlap)
         executables = program.executables
         # A CPU has a single device by default, so folding is nothing to remark on.

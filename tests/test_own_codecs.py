@@ -25,7 +25,7 @@ from diamond.runtime.core.tasks.user_code.digests import (
     digest_code,
 )
 from diamond.runtime.core.tasks.user_code.user_codec import (
-    check_own_codecs,
+    check_codec_padding,
     describe_own_codecs,
     list_codec_code,
 )
@@ -200,12 +200,23 @@ def send_range(x, key):
 def test_a_codec_that_takes_padding_for_values_is_refused(encode):
     define(encode)
     with pytest.raises(ValueError, match=r"zeros that pad .*`encode\(.*counts\)`"):
-        check_own_codecs(load("compression = mine(block = 32)"))
+        check_codec_padding(load("compression = mine(block = 32)"))
+
+
+def test_a_codec_whose_padding_returns_through_the_residual_is_refused():
+    def encode(x, key):
+        count = jnp.maximum((x != 0).sum(axis=1, keepdims=True), 1)
+        return jnp.where(x >= 0, 1, -1) * abs(x).sum(axis=1, keepdims=True) / count
+
+    define(encode)
+    check_codec_padding(load("compression = mine(block = 32, feedback = false)"))
+    with pytest.raises(ValueError, match="zeros that pad"):
+        check_codec_padding(load("compression = mine(block = 32)"))
 
 
 def test_a_codec_that_padding_does_not_harm_needs_no_counts():
     define(send_signs(jnp.max))
-    check_own_codecs(load("compression = mine"))
+    check_codec_padding(load("compression = mine"))
 
 
 def round_int8(blocks, uniform):

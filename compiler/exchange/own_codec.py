@@ -5,8 +5,8 @@ with a row for each block, and `decode` maps it back. This module checks their s
 and types whenever they are traced, and flattens the payload into vectors of the types
 that collectives carry. Padding, feedback and routes are then those of `int8`.
 
-As under `sign`, padding decodes to zero whatever `decode` makes of it. An `encode` with
-a parameter `counts` is also told how many values of each block are real.
+An `encode` with a parameter `counts` is told how many values of each block are real. As
+under `sign`, its padding then decodes to zero whatever `decode` makes of it.
 """
 
 import functools
@@ -106,7 +106,7 @@ def make_own_codec(term: PluginCodec) -> Codec:
         equation=f"C(v) = decode(encode(v)) of the plugin, in blocks of {term.block}",
         feedback=term.feedback,
         is_random=any(x is key for each in traced.jaxpr.eqns for x in each.invars),
-        with_counts=with_counts,
+        with_counts=with_counts if _takes_counts(encode_blocks) else None,
     )
     return codec
 

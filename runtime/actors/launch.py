@@ -26,7 +26,7 @@ from diamond.runtime.actors.roles import make_coordinator, open_job
 from diamond.runtime.actors.stages.job import StageJob, describe_stages
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.assembly.overview import describe_actors
-from diamond.runtime.assembly.preflight import check_sites, preflight
+from diamond.runtime.assembly.preflight import check_new_codecs, check_sites, preflight
 from diamond.runtime.assembly.pretrained import pin_pretrained
 from diamond.runtime.assembly.run_storage import open_origin
 from diamond.runtime.assembly.session import open_joined_session, open_session
@@ -105,6 +105,7 @@ def launch_islands(
             open_run(run_dir, scheme.name, steps=scheme.train.steps, note=progress.note)
         )
         check_sites(session, run, progress.note)
+        check_new_codecs(hosted.scheme if hosted else scheme, run)
         job = open_job(session, hosted, run, progress.note)
         # For stages, this plans each one, and so raises their errors before any starts.
         wire_bytes = job.count_wire_bytes()

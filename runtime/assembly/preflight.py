@@ -15,7 +15,7 @@ from diamond.compiler.backend.compat import iter_inner_jaxprs
 from diamond.compiler.program.batches import split_examples
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.vocabulary import CrossEntropy, Population, Table, Train
+from diamond.dsl.vocabulary import CrossEntropy, Population, Scheme, Table, Train
 from diamond.dsl.vocabulary.evaluation import has_direction
 from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
@@ -31,12 +31,18 @@ from diamond.runtime.core.data.python.user_datasets import (
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.tasks.metrics import list_metrics
 from diamond.runtime.core.tasks.tracing import trace_model_state
+from diamond.runtime.core.tasks.user_code.user_codec import check_codec_padding
 from diamond.runtime.core.training.engine import Engine
 from diamond.runtime.core.training.evaluation.replica_metrics import ReplicaMetrics
 from diamond.runtime.core.training.evaluation.site_metrics import find_named_losses
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.core.training.skipped_batches import NonFiniteError
-from diamond.runtime.failures import DataError, InvalidSchemeError, format_reason
+from diamond.runtime.failures import (
+    DataError,
+    InvalidSchemeError,
+    format_reason,
+    wrap_value_errors,
+)
 
 # If a Python function makes the batches, this many are read in advance. That reveals
 # batches of varying shapes, as when each is padded to its own longest example.
@@ -138,6 +144,13 @@ def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:
         if not session.peers.run_on_first(run.list_saved_steps):
             raise DataError(text)
         note(as_warning(text))
+
+
+def check_new_codecs(scheme: Scheme, run: RunDirectory) -> None:
+    """Refuses to begin a run with a plugin's codec that padding would distort."""
+    if not run.list_saved_steps():
+        with wrap_value_errors():
+            check_codec_padding(scheme)
 
 
 def check_data(data: Dataset, task: Task, num_steps: int, num_shards: int = 1) -> None:

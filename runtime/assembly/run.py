@@ -29,7 +29,12 @@ from diamond.runtime.assembly.methods import (
     open_batches,
 )
 from diamond.runtime.assembly.overview import has_virtual_devices
-from diamond.runtime.assembly.preflight import check_sites, preflight, try_evaluation
+from diamond.runtime.assembly.preflight import (
+    check_new_codecs,
+    check_sites,
+    preflight,
+    try_evaluation,
+)
 from diamond.runtime.assembly.pretrained import pin_pretrained
 from diamond.runtime.base.console.progress import NoProgress, Progress
 from diamond.runtime.base.processes.elastic import check_partition
@@ -176,6 +181,7 @@ def run_session(
     opened_run = open_run(out, scheme.name, peers, steps, stop, progress.note)
     with opened_run as run, explain_memory:
         check_sites(session, run, progress.note)
+        peers.run_on_first(lambda: check_new_codecs(scheme, run))
         pin_pretrained(session, run, progress.note, branch_from)
         checkpoint = peers.run_on_first(
             lambda: choose_default_checkpoint(scheme, has_policy, run)

@@ -14,7 +14,7 @@ import pytest
 import diamond
 from diamond.runtime.base.system.plugin_errors import list_plugin_files
 from diamond.runtime.cli import launch_options
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.messages.protocol import check_plugins, digest_plugins
 from diamond.runtime.tools.comparison.identity import hash_plugins
 
@@ -178,6 +178,33 @@ def test_a_block_that_fills_the_memory_is_named(call, folder):
     )
     code, _, err = call("explain", "own.diamond", "--plugin", "words.py")
     assert code == 1 and "lower `block`" in err and "batch" not in err
+
+
+SCALED_SIGNS = """
+@diamond.codec
+def scaled():
+    def encode(blocks, key):
+        return jnp.sign(blocks) * jnp.abs(blocks).mean(axis=1, keepdims=True)
+
+    return encode, lambda payload: payload
+"""
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "run own.diamond",
+        "launch own.diamond --engine actors --hosts 2",
+        "serve own.diamond --listen 127.0.0.1:0",
+        "compare own.diamond --to loss=0",
+    ],
+)
+def test_no_run_begins_with_a_codec_that_padding_distorts(call, folder, command):
+    (folder / "words.py").write_text(WORDS + SCALED_SIGNS)
+    clauses = "over host { consistency = local(every = 2); compression = scaled }"
+    (folder / "own.diamond").write_text(SCHEME.replace("over host { }", clauses))
+    code, _, err = call(*command.split(), "--plugin", "words.py")
+    assert code == InvalidSchemeError.exit_code and "zeros that pad" in err, err
 
 
 def test_a_file_that_is_not_there_is_refused(call):

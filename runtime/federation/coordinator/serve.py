@@ -25,6 +25,7 @@ from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.event_loop import POLL_SECONDS, run_event_loop
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.actors.result import collect_result
+from diamond.runtime.assembly.preflight import check_new_codecs
 from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.storage.masks import mark_masked
 from diamond.runtime.base.storage.run_layout import RunDirectory, split_checkpoint
@@ -445,6 +446,8 @@ def _open_record(
     if record.saved:
         serving.adopt(record, run.path)
         record_batch(record, scheme, run.path)
+    else:
+        check_new_codecs(scheme, run)
     if (text, serving.recorded_hosts) != (record.scheme, record.hosts):
         record.scheme = text
         record.hosts = serving.recorded_hosts

@@ -40,6 +40,7 @@ from diamond.runtime.core.data import LocalDataset
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.python.user_datasets import count_held_out
 from diamond.runtime.core.data.sites.clients import follow_rounds
+from diamond.runtime.core.tasks.user_code.user_codec import check_codec_padding
 from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.core.training.engine import Engine, Outputs, iter_steps
 from diamond.runtime.core.training.evaluation.replica_metrics import (
@@ -50,7 +51,7 @@ from diamond.runtime.core.training.session import Session
 from diamond.runtime.core.training.stack import open_engine
 from diamond.runtime.core.training.trial import Outcome, share_program
 from diamond.runtime.core.training.trial import Point as Point
-from diamond.runtime.failures import InvalidSchemeError, SetupError
+from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_errors
 
 # Returns the held-out value after a step. It is valid until the next step.
 Judge = Callable[[], float]
@@ -163,6 +164,8 @@ class ToTarget:
     def __call__(self, session: Session) -> Outcome:
         """Returns the curve, or raises as `check_measurable` does."""
         check_measurable(session, self.target, offers_loss=True)
+        with wrap_value_errors():
+            check_codec_padding(session.scheme)
         further = choose_replica_metrics(session, [self.target.metric])
         train = session.scheme.train
         engine = open_engine(session, replica_metrics=further)

@@ -19,7 +19,8 @@ from diamond.runtime.core.reference.vectors import Array
 def round_trip(config: PluginCodec, values: Array, context: BlockContext) -> Array:
     """Returns C(values), with each block in the message and row that it is sent in."""
     assert context.places is not None and context.is_value is not None
-    is_value = context.is_value.reshape(-1, config.block)
+    # A codec that does not ask for `counts` takes its padding for values.
+    is_value = context.is_value.reshape(-1, config.block) | (not _takes_counts(config))
     blocks = np.where(is_value, values.reshape(-1, config.block), 0)
     keys = context.places.keys[:: config.block]
     rows = context.places.indices[:: config.block] // config.block
@@ -60,7 +61,7 @@ def _jit_round_trip(config: PluginCodec) -> Callable[..., jax.Array]:
     def send(blocks: jax.Array, word: jax.Array, counts: jax.Array) -> jax.Array:
         wide = blocks if blocks.dtype == np.float64 else blocks.astype(np.float32)
         key = jax.random.key(word, impl="threefry2x32")
-        if "counts" in inspect.signature(encode).parameters:
+        if _takes_counts(config):
             payload = encode(wide, key, counts=counts[:, None])
         else:
             payload = encode(wide, key)
@@ -69,3 +70,10 @@ def _jit_round_trip(config: PluginCodec) -> Callable[..., jax.Array]:
         return decoded.astype(blocks.dtype)
 
     return jax.jit(send)
+
+
+@functools.lru_cache(maxsize=32)
+def _takes_counts(config: PluginCodec) -> bool:
+    with jax.ensure_compile_time_eval():
+        encode, _ = config.function(**config.arguments())
+    return "counts" in inspect.signature(encode).parameters

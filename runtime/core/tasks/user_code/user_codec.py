@@ -6,6 +6,7 @@ here show only in values, and a run would turn them into a poor or non-finite lo
 
 import functools
 import math
+from collections.abc import Callable
 
 import jax
 import jax.numpy as jnp
@@ -28,21 +29,39 @@ from diamond.runtime.failures import is_out_of_memory
 # Two decodings of the same blocks may differ by this share of their norm. It leaves
 # room for products that an accelerator computes in 16 bits.
 _TOLERANCE = 1e-2
-# `explain` measures a codec's error on about this many values.
 DIVERGENCE = "no better than sending zeros, so feedback may diverge"
+# `explain` measures a codec's error on about this many values.
 _NUM_SAMPLES = 2**14
 # The effect of padding is measured on blocks with about this many values in all.
 _NUM_PADDED_SAMPLES = 2**16
+_NUM_PADDED_ROUNDS = 4
+_DISTORTED_BY_PADDING = (
+    "the zeros that pad a tensor's last block distort its values: write "
+    "`encode(blocks, key, counts)`, and leave the padding out of a mean, a minimum or "
+    "the like with `where=jnp.arange(blocks.shape[1]) < counts`"
+)
 # The checks run once, so optimizing them would take longer than it saves.
 _UNOPTIMIZED = {"xla_backend_optimization_level": 0}
 
 
 def check_own_codecs(scheme: Scheme) -> None:
     """Raises `ValueError` if a plugin's codec in the scheme decodes wrong values."""
+    _check_each(scheme, _check_values)
+
+
+def check_codec_padding(scheme: Scheme) -> None:
+    """Raises `ValueError` if padding distorts the values of a plugin's codec.
+
+    Call this only for a run without a checkpoint. Mending the codec changes its digest,
+    so a run that has begun with it could otherwise not be resumed as it is.
+    """
+    _check_each(scheme, _check_padding)
+
+
+def _check_each(scheme: Scheme, check: Callable[[PluginCodec], None]) -> None:
     for term in dict.fromkeys(term for _, term in iter_own_codecs(scheme)):
         try:
-            _check_values(term)
-            _check_padding(term)
+            check(term)
         except Exception as error:
             if not is_out_of_memory(error):
                 raise
@@ -137,11 +156,7 @@ def _check_values(term: PluginCodec) -> None:
 
 
 def _check_padding(term: PluginCodec) -> None:
-    """Refuses a codec that sends values clearly worse beside zeros than beside others.
-
-    Padding may well make a codec more exact, as it does one that keeps a block's
-    largest values. So only a doubled squared error counts, or a halved size.
-    """
+    """Refuses a codec that sends values clearly worse in a padded block."""
     if term.block == 1 or is_told_of_padding(term):
         return
     run = jax.jit(functools.partial(_round_trip, term), compiler_options=_UNOPTIMIZED)
@@ -152,17 +167,25 @@ def _check_padding(term: PluginCodec) -> None:
     is_real = np.arange(term.block) < (term.block // 16 | 1)
     # Zeros change a block's minimum or maximum only if its values have one sign.
     for blocks in (noise, noise + 10, noise - 10):
-        values = blocks[:, is_real]
-        full, padded = (
-            np.asarray(run(x))[:, is_real] for x in (blocks, blocks * is_real)
-        )
-        rounding = np.finfo(np.float32).resolution * np.linalg.norm(values)
-        allowed = math.sqrt(2) * np.linalg.norm(full - values) + rounding
-        is_shrunk = 2 * abs(np.vdot(padded, values)) < abs(np.vdot(full, values))
-        if is_shrunk or not np.linalg.norm(padded - values) <= allowed:
-            raise make_codec_error(
-                term,
-                "the zeros that pad a tensor's last block distort its values: write "
-                "`encode(blocks, key, counts)`, and leave the padding out of a mean, a "
-                "minimum or the like with `where=jnp.arange(blocks.shape[1]) < counts`",
-            )
+        full = np.asarray(run(blocks))[:, is_real]
+        residual = np.zeros_like(blocks)
+        # With feedback, what the padding decodes to returns in the next message.
+        for shift in range(_NUM_PADDED_ROUNDS if term.feedback else 1):
+            sent = np.where(is_real, np.roll(blocks, shift, axis=0), residual)
+            decoded = np.asarray(run(sent))
+            residual = sent - decoded
+            values, padded = sent[:, is_real], decoded[:, is_real]
+            if not _is_as_good(padded, np.roll(full, shift, axis=0), values):
+                raise make_codec_error(term, _DISTORTED_BY_PADDING)
+
+
+def _is_as_good(padded: np.ndarray, full: np.ndarray, values: np.ndarray) -> bool:
+    """Returns whether `values` decode about as well in padded blocks as in full ones.
+
+    Padding may well make a codec more exact, as it does one that keeps a block's
+    largest values. So only a doubled squared error counts, or a halved size.
+    """
+    rounding = np.finfo(np.float32).resolution * np.linalg.norm(values)
+    allowed = math.sqrt(2) * np.linalg.norm(full - values) + rounding
+    is_shrunk = 2 * abs(np.vdot(padded, values)) < abs(np.vdot(full, values))
+    return bool(not is_shrunk and np.linalg.norm(padded - values) <= allowed)
