@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from diamond.dsl.vocabulary import Scheme, Train
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.storage.sites import LIST_FILE
 from diamond.runtime.base.storage.steps_at_risk import StepRange
@@ -68,7 +69,8 @@ def test_another_scheme_voids_the_result_and_any_unsaved_start(
     begun.write(options.run_dir)
     monkeypatch.setattr(serve, "_plan", mock.Mock())
     monkeypatch.setattr(serve, "record_batch", mock.Mock())
-    serving = mock.Mock(recorded_hosts=None)
+    scheme = Scheme("tiny", train=Train(non_finite="skip"))
+    serving = mock.Mock(scheme=scheme, recorded_hosts=None)
     record, _ = serve._open_record(
         serving, text, options.run, options, mock.Mock(), mock.Mock()
     )
