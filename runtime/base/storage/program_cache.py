@@ -180,7 +180,7 @@ def keep_programs_in(folder: Path, note: NoteFn) -> ProgramCache | None:
     warnings.filterwarnings("ignore", "Error (reading|writing) persistent compilation")
     cache = ProgramCache(folder, max_bytes)
     # XLA divides the choices among the hosts of a mesh whatever each has kept, and then
-    # shares them (openxla/xla#22164).
+    # shares them.
     keep_autotuning_in(cache)
     # JAX stores only what the first process of a mesh compiles, so on their own
     # disks the others would find nothing. The first would then wait for them in a
