@@ -28,7 +28,7 @@ LAYERS = {
         step step/offload passes cost program actors
     """,
     "runtime": """
-        deprecated failures base/system base/storage base/console gpus devices
+        deprecated upgrade failures base/system base/storage base/console gpus devices
             base/targets base/processes base/run_storage base/weights base/supervisor
         core/data core/models core/reference core/tasks core/checkpoints core/training
         extensions/buckets extensions/external_models extensions/tables

@@ -3,7 +3,7 @@
 Each of the N devices along the axis processes a different shard of the batch and holds
 E/N of each layer's E experts. All other parameters are replicated. If the `transformer`
 has no `experts` of its own, this strategy's `experts`, `top_k` and `balance` turn its
-feed-forward layers into mixtures. Without the strategy, a mixture drops no token.
+feed-forward layers into mixtures. Without a `capacity`, no token is dropped.
 
 Given router weights R of shape `[width, E]`, the output for a token x is
 
@@ -12,11 +12,15 @@ Given router weights R of shape `[width, E]`, the output for a token x is
     w_j = p[e_j] / (p[e_1] + .. + p[e_k]), or w_j = p[e_j] without `top_k_norm`
     y = sum over j of w_j expert[e_j](x)
 
-Tokens travel to their experts and back in two all-to-alls of `[E, C, width]`. When T
-tokens are routed together, each expert has C = min(T, ceil(capacity k T/E)) slots. A
-choice (one token's selection of one expert) that finds no free slot is dropped. A token
-with no remaining choice only passes through the residual connection. Slots are filled
-in token order, so routing is causal.
+A device routes T tokens together. By default, it gathers those of all N devices,
+applies its experts to the tokens that chose them, and a reduce-scatter returns the
+sums. It takes 1.25 k T choices (one token's selection of one expert) at a time, so an
+uneven router costs further turns, and no further activations.
+
+With a `capacity`, tokens travel to their experts and back in two all-to-alls of
+`[E, C, width]`, and each expert has C = min(T, ceil(capacity k T/E)) slots. A choice
+that finds no free slot is dropped. A token with no remaining choice only passes through
+the residual connection. Slots are filled in token order, so routing is causal.
 
 The loss includes `balance` times the mean over the layers of
 
@@ -27,9 +31,9 @@ which is 1 for a balanced router. Tokens are routed and balanced per device and
 microbatch. With `sequence`, a device routes only its local tokens, with proportionally
 less capacity. The result therefore depends on how the batch is split, but not on where
 the experts are stored. If the model declares the experts, f and P are those of each
-example, and the term is the mean over the examples. Evaluation routes each example
-separately, omits the balance term, and reports the fraction of dropped choices as
-`dropped`. A run warns if that exceeds 1 %.
+example, and the term is the mean over the examples. Evaluation omits the balance term.
+With a `capacity`, it routes each example separately, and reports the fraction of
+dropped choices as `dropped`. A run warns if that exceeds 1 %.
 
 With a tensor axis, each expert is sharded like a dense feed-forward layer, and every
 device along that axis sends all tokens.
@@ -37,14 +41,15 @@ device along that axis sends all tokens.
 `predict` drops no token, so that an output does not depend on the rest of the batch.
 Held-out metrics and `program.model` keep the capacity.
 
-Cost: a block sends 4 all-to-alls of `E C width` values for each microbatch, two forward
-and two back, about `capacity k T width` each; `remat = full` repeats the forward ones.
-In a pipeline, recomputation repeats them for every chunk but the last. Non-expert
-gradients are all-reduced once per step.
+Cost: a block sends its tokens 4 times for each microbatch, twice forward and twice
+back. A device sends `(N - 1) T width` values each time, or with a `capacity` about
+`capacity k T width`, which is less if N exceeds `capacity k`. `remat = full` repeats
+the forward messages. In a pipeline, recomputation repeats them for every chunk but the
+last. Non-expert gradients are all-reduced once per step.
 
 Special cases: with N = 1 it is a mixture on one device, and N devices compute the same
-as one device that takes their shards as microbatches. With `capacity = E/k` nothing is
-dropped.
+as one device that takes their shards as microbatches. `capacity = E/k` drops nothing
+either.
 
 References: Shazeer et al., "Outrageously large neural networks: the sparsely-gated
 mixture-of-experts layer", arXiv 1701.06538, 2017; Lepikhin et al., "GShard: scaling
@@ -130,6 +135,7 @@ def count_expert_slots(config: Expert, num_tokens: int) -> int:
         >>> count_expert_slots(Expert(experts=4, top_k=2, capacity=1.25), num_tokens=16)
         10
     """
+    assert config.capacity is not None
     # Use exact decimal arithmetic: a float error just above an integer would be rounded
     # up to an extra slot.
     total_slots = Fraction(str(config.capacity)) * config.top_k * num_tokens

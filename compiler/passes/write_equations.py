@@ -114,8 +114,9 @@ def _write_gradient(plan: Plan) -> Iterator[str]:
             f"{tokens} of {microbatch_size} examples are routed together, each to "
             f"{moe.top_k} of {moe.experts} experts"
         )
-        capacity = f"ceil({moe.capacity:g} * {moe.top_k} T/{moe.experts})"
-        yield f"an expert takes {capacity} of them, T at most"
+        if moe.capacity is not None:
+            capacity = f"ceil({moe.capacity:g} * {moe.top_k} T/{moe.experts})"
+            yield f"an expert takes {capacity} of them, T at most"
         if axis.size > 1:
             yield f"g <- mean over {axis.name} of g"
 

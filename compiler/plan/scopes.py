@@ -34,6 +34,8 @@ FINDING_SCALES = "finding_scales"
 # These mark an all-to-all that stands for an all-gather or for a reduce-scatter: see
 # `exchange/direct_collectives.py`.
 DIRECT_GATHER, DIRECT_SCATTER = "direct_gather", "direct_scatter"
+# A conditional in this scope seldom holds, so estimates of time leave its work out.
+RARE_SCOPE = "seldom"
 _BRANCH_PREFIX = "turns:"
 _STAGES_PREFIX = "stages:"
 _PART_PREFIX = "part:"

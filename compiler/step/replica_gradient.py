@@ -236,7 +236,7 @@ class ShardedModel:
         """
         for group in filter(None, (self.groups.sequence, self.groups.expert)):
             if not (self.zero and group.axis in self.zero.axes):
-                # The all-to-all has delivered all tokens to an expert's device.
+                # An expert's device has seen all tokens that chose it.
                 is_expert = [group.axis in tensor.axes for tensor in tensors]
                 gradients = group.sum_unsharded(gradients, is_expert)
         return gradients

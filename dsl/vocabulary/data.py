@@ -56,6 +56,12 @@ def _invalid_arg(subject: str) -> Any:
     return arg(doc, default="refuse", choices=("refuse", "drop"))
 
 
+def _read_as_arg(default: str) -> Any:
+    """Declares the type to which the numbers of a file are first rounded."""
+    doc = f"type to which numbers are rounded as they are read; by default {default}"
+    return arg(doc, default=None, choices=("fp32", "fp64"))
+
+
 def _field_arg(default: str) -> Any:
     """Declares the field of records that has their text."""
     doc = f"field of the records that has the text; by default {default}"
@@ -302,6 +308,7 @@ class Arrays(Term):
         minimum=1,
         maximum=2**24,
     )
+    read_as: str | None = _read_as_arg("fp64 in a run of that precision, else fp32")
 
 
 @record
@@ -362,6 +369,9 @@ class Table(Term):
 
     CSV and other text files of more than 64 MiB in all are converted into a cache,
     which Parquet does not need. `diamondc cache` lists and clears the copies.
+
+    Numbers are scaled in 64 bits, so adding a constant to a column changes nothing. A
+    model that is fitted from summary statistics reads 64 bits whatever `read_as` says.
 
     A table with more than 128 MiB of values is streamed in blocks. The evaluation of a
     streamed table uses at most 100,000 held-out rows. The evaluation of any table uses
@@ -503,6 +513,7 @@ class Table(Term):
         default=(),
         family="condition",
     )
+    read_as: str | None = _read_as_arg("fp64 if they are scaled or trained in it")
 
 
 @record

@@ -167,7 +167,7 @@ class Transformer(Term):
 
     With `experts`, each feed-forward layer is a mixture of that many layers of the size
     that `expansion` gives, and a router sends each token to `top_k` of them. No token
-    is dropped, unless `expert` spreads the experts over several devices. The balance
+    is dropped, unless `expert` is given a `capacity`. The balance
     loss is computed for each example, so it does not depend on how a batch is split.
     Under `sequence`, however, each device computes it for its own part of the example.
     A pretrained mixture has none unless its config has `output_router_logits`, and the

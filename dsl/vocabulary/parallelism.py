@@ -113,18 +113,19 @@ class Pipeline(Term):
 class Expert(Term):
     """Expert parallelism: spreads the experts of a mixture over the devices of an axis.
 
-    Each token travels to its experts and back in two all-to-alls. These have a fixed
-    size, so an expert takes only as many tokens as `capacity` allows. If the
-    `transformer` has no `experts` of its own, `experts`, `top_k` and `balance` turn its
-    feed-forward layers into mixtures.
+    By default, each device gathers the tokens of all, and no token is dropped. With a
+    `capacity`, a token travels only to its experts, in messages of a fixed size. That
+    sends less on a wide axis, but an expert drops the tokens for which it has no room.
+    If the `transformer` has no `experts` of its own, `experts`, `top_k` and `balance`
+    turn its feed-forward layers into mixtures.
     """
 
     experts: int = arg("experts per layer", default=8, minimum=2)
     top_k: int = arg("experts per token", default=2, minimum=1)
-    capacity: float = arg(
+    capacity: float | None = arg(
         "capacity factor: tokens per expert relative to an even load; excess tokens "
-        "skip the expert",
-        default=1.25,
+        "skip the expert; by default there is no limit",
+        default=None,
         exclusive_minimum=0.0,
     )
     balance: float = arg("weight of the load-balancing loss", default=0.01, minimum=0.0)

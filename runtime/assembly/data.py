@@ -382,6 +382,7 @@ def _make_opener(
         is_private=train.privacy is not None,
         has_persons=find_person_column(scheme) is not None,
         is_masked=is_masked(scheme),
+        precision=train.precision,
         rules=rules,
     )
     if is_copy(root):

@@ -35,6 +35,7 @@ from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.core.data.old_formats import (
     CURRENT,
     FORMAT_2_MARKER,
@@ -61,6 +62,7 @@ from diamond.runtime.failures import (
     SetupError,
     wrap_value_errors,
 )
+from diamond.runtime.upgrade import former_defaults
 
 
 def read_rules(run_dir: Path | None, peers: Peers, default: Rules = CURRENT) -> Rules:
@@ -131,6 +133,23 @@ def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
         )
         options.log(warning)
     return replace(scheme, data=data)
+
+
+def keep_former_defaults(
+    scheme: Scheme, run_dir: Path | None, peers: Peers, note: LogFn
+) -> tuple[Scheme, dict[str, Any]]:
+    """Returns a scheme with the defaults that the run in `run_dir` began under.
+
+    The second result belongs in `inputs.json`, which outlasts the run's checkpoints.
+    """
+    if run_dir is None:
+        return scheme, {}
+    began_in = peers.run_on_first(RunDirectory(run_dir).find_first_format)
+    stated = former_defaults.state_former_defaults(scheme, began_in)
+    if stated == scheme:
+        return scheme, {}
+    note(former_defaults.describe_kept(scheme))
+    return stated, {"format": former_defaults.LAST_FORMAT}
 
 
 def collect_inputs(scheme: Scheme, data: Dataset, rules: Rules) -> dict[str, Any]:

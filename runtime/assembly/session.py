@@ -128,7 +128,6 @@ def open_session(
     regime = find_regime(scheme.model)
     if precision := regime.precision:
         scheme = replace(scheme, train=replace(scheme.train, precision=precision))
-    scheme = keep_best_of_stop(scheme)
     mesh_size = count_mesh_devices(scheme)
     num_wanted = num_devices or mesh_size
     if overlap and num_wanted < mesh_size:
@@ -148,6 +147,8 @@ def open_session(
     rules = loading.keep_old_shards(scheme, run_dir, peers, rules)
     options = replace(reading, root=root, log=note, rules=rules)
     scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
+    scheme, marker = loading.keep_former_defaults(scheme, run_dir, peers, note)
+    scheme = keep_best_of_stop(scheme)
     place = None
     # A private run draws each batch anew, and must store nothing about its files.
     if run_dir and regime.has_gradients and not scheme.train.privacy:
@@ -204,7 +205,7 @@ def open_session(
     )
 
     with wrap_value_errors():
-        inputs = loading.collect_inputs(scheme, data, options.rules)
+        inputs = marker | loading.collect_inputs(scheme, data, options.rules)
         if regime.has_gradients:
             session = _open_gradients(
                 scheme, data, template, parts, peers, options, cuts_blocks=cuts_blocks

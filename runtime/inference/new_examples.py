@@ -28,7 +28,7 @@ from diamond.runtime.base.storage.caches.rule import CACHE_DIR
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import old_formats
-from diamond.runtime.core.data.array_dataset import cast_array
+from diamond.runtime.core.data.array_dataset import cast_array, keeps_fp64
 from diamond.runtime.core.data.dataset import merge_dicts
 from diamond.runtime.core.data.open import explain_missing_library
 from diamond.runtime.core.data.python.user_arrays import (
@@ -185,7 +185,8 @@ def _wrap_array(
         raise DataError(f"{name} must be a numeric array with at least one row")
     data = run.scheme.data
     classes = preprocessing.get("classes", ())
-    if find_regime(run.scheme.model).precision == "fp64":
+    is_wide = array.dtype == np.float64 and keeps_fp64(data, run.scheme.train.precision)
+    if is_wide or find_regime(run.scheme.model).precision == "fp64":
         return NewExamples(len(array), array.__getitem__, classes)
     if classes and isinstance(data, Images):
         _check_pixels(array, run, data, name)
@@ -296,7 +297,7 @@ def _read_table(
         read_strings,
     )
     from diamond.runtime.extensions.tables.files.reading import Reading, open_new_rows
-    from diamond.runtime.extensions.tables.files.slabs import make_exact
+    from diamond.runtime.extensions.tables.files.slabs import choose_types
     from diamond.runtime.extensions.tables.rows.cohort import drops_categories
     from diamond.runtime.extensions.tables.rows.inputs import (
         InputEncoder,
@@ -352,8 +353,7 @@ def _read_table(
         saved,
         _find_rules(run),
     )
-    if find_regime(run.scheme.model).precision == "fp64":
-        blocks = make_exact(blocks)
+    blocks = choose_types(blocks, data, run.scheme.model, run.scheme.train.precision)
     check_logarithms(blocks, encoders[0].layout.numbers, run.scheme.model)
     if data.offset or data.exposure:
         notices.append("predictions are for an `offset` of 0 and an `exposure` of 1")

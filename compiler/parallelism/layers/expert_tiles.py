@@ -72,11 +72,13 @@ class ExpertTiles(NamedTuple):
             Empty tiles have the number of experts as their owner, and come last unless
             they are primary tiles.
         has_primaries: Whether the tiles begin with one for each expert.
+        num_choices: The most rows that are no padding.
     """
 
     slots: ExpertSlots
     owners: jax.Array
     has_primaries: bool
+    num_choices: int
 
     def dispatch(self, tokens: jax.Array) -> jax.Array:
         """Copies tokens into their rows: `[T, width]` -> `[rows, width]`."""
@@ -93,9 +95,7 @@ class ExpertTiles(NamedTuple):
             transposed: Whether a kernel's outputs come first, as they do in PyTorch.
         """
         tiles = rows.reshape(len(self.owners), -1, rows.shape[1])
-        with jax.named_scope(
-            name_rows_scope(self.slots.slot_of_choice.size, len(rows))
-        ):
+        with jax.named_scope(name_rows_scope(self.num_choices, len(rows))):
             kernels = kernels.astype(rows.dtype)
             y = _multiply(tiles, kernels, self.owners, transposed, self.has_primaries)
         y = y.reshape(len(rows), -1)
@@ -142,12 +142,16 @@ def measure_tiles(
     return num_choices // size + num_experts * (size > 1), size
 
 
-def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
+def sort_by_expert(
+    choices: jax.Array, num_experts: int, max_choices: int | None = None
+) -> ExpertTiles:
     """Assigns a row to each choice, and keeps an expert's choices in their order.
 
     Args:
         choices: The experts that each token has selected, `int[T, k]`.
         num_experts: The number of experts, E.
+        max_choices: If given, at most so many choices are below E. The others get no
+            row.
 
     Example:
         >>> tiles = sort_by_expert(jnp.array([[1], [0], [1]]), num_experts=2)
@@ -158,9 +162,10 @@ def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
     """
     experts = jnp.asarray(choices, jnp.int32).ravel()
     # Primary tiles spare no copy unless they have at least two rows.
-    has_primaries = len(experts) >= 2 * num_experts and not is_traced_for_cpu()
-    num_tiles, size = measure_tiles(len(experts), num_experts, has_primaries)
-    loads = jnp.zeros(num_experts, jnp.int32).at[experts].add(1)
+    count = max_choices or len(experts)
+    has_primaries = count >= 2 * num_experts and not is_traced_for_cpu()
+    num_tiles, size = measure_tiles(count, num_experts, has_primaries)
+    loads = jnp.zeros(num_experts, jnp.int32).at[experts].add(1, mode="drop")
     padding = -loads % size
     places = jnp.arange(len(experts), dtype=jnp.int32)
     sorted_experts, order = jax.lax.sort((experts, places), num_keys=1)
@@ -169,13 +174,15 @@ def sort_by_expert(choices: jax.Array, num_experts: int) -> ExpertTiles:
     rows = places + shifts[sorted_experts]
     if has_primaries:
         rows = _place_behind_primaries(sorted_experts, loads, size)
+    if max_choices:
+        rows = jnp.where(sorted_experts < num_experts, rows, num_tiles * size)
     row_of_choice = jnp.zeros_like(experts).at[order].set(rows)
     empty = jnp.full(num_tiles * size, len(experts), jnp.int32)
-    choice_in_row = empty.at[rows].set(order)
+    choice_in_row = empty.at[rows].set(order, mode="drop")
     slots = ExpertSlots(row_of_choice.reshape(choices.shape), choice_in_row, size)
     # The first row of a tile is empty only if the whole tile is.
     owners = experts.at[choice_in_row[::size]].get(mode="fill", fill_value=num_experts)
-    return ExpertTiles(slots, owners, has_primaries)
+    return ExpertTiles(slots, owners, has_primaries, count)
 
 
 def _place_behind_primaries(

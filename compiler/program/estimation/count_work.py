@@ -22,6 +22,7 @@ from diamond.compiler.parallelism.layers.precision import is_eight_bit
 from diamond.compiler.plan import Work
 from diamond.compiler.plan.scopes import (
     FINDING_SCALES,
+    RARE_SCOPE,
     count_turns,
     parse_branch_fractions,
     parse_innermost_part,
@@ -136,8 +137,9 @@ def _count_bodies(
     if platforms := params.get("branches_platforms"):
         is_taken = [each is None or (is_on_cpu and "cpu" in each) for each in platforms]
         bodies = [bodies[is_taken.index(True)]]
-    if name == "cond" and find_choice(scope):
-        bodies = bodies[:1]  # A batch of packed documents usually takes one pass.
+    # A batch of packed documents usually takes one pass.
+    if name == "cond" and (find_choice(scope) or RARE_SCOPE in scope):
+        bodies = bodies[:1]
     counts = [_count_jaxpr(body, scope, is_on_cpu, repeats) for body in bodies]
     if name == "cond" and not any(map(_is_pipeline_branch, bodies)):
         return max(counts, key=Counter.total)

@@ -1,8 +1,8 @@
 """Legality rules for mixtures of experts (MoE), and for expert parallelism.
 
 A mixture routes each token to `top_k` of its `experts` feed-forward networks. The
-`expert` strategy distributes them over a mesh axis. Given T tokens, an expert then
-accepts at most `ceil(capacity * top_k * T / experts)`.
+`expert` strategy distributes them over a mesh axis. With a `capacity`, an expert then
+accepts of T tokens at most `ceil(capacity * top_k * T / experts)`.
 """
 
 import math
@@ -110,6 +110,8 @@ def check_capacity(scheme: Scheme) -> Iterator[Finding]:
     """Warns about an unused capacity, or one that drops a pretrained model's tokens."""
     routing = find_experts(scheme)
     for axis, strategy in iter_strategies(scheme, Expert):
+        if strategy.capacity is None:
+            continue
         moe = find_own_experts(scheme.model) or strategy
         # At `experts / top_k`, one expert can take every token. Round up to two
         # decimals so that the suggested value is short and still sufficient.
@@ -137,8 +139,7 @@ def check_capacity(scheme: Scheme) -> Iterator[Finding]:
                 "which an expert has no room, although a pretrained router may count "
                 "on all: evaluations report their share as `dropped`",
                 path,
-                help=f"to drop none, use `zero` over `{axis.name}`, or else `capacity "
-                f"= {enough}`, at {enough} times the experts' work and traffic",
+                help="to drop none, remove `capacity`",
                 severity="warning",
             )
 

@@ -20,7 +20,7 @@ def find_own_experts(model: object) -> Expert | None:
     """Returns the routing of a model that has `experts`, which drops no token."""
     if not isinstance(model, Transformer) or model.experts is None:
         return None
-    return Expert(model.experts, model.top_k, float(model.experts), model.balance)
+    return Expert(model.experts, model.top_k, None, model.balance)
 
 
 def find_experts(scheme: Scheme) -> Expert | None:
@@ -44,7 +44,8 @@ def may_drop_tokens(routing: Expert) -> bool:
     """Returns whether an expert could lack room for some tokens that choose it.
 
     Example:
-        >>> may_drop_tokens(Expert(8, top_k=2)), may_drop_tokens(Expert(8, 2, 4.0))
-        (True, False)
+        >>> [may_drop_tokens(Expert(8, 2, capacity)) for capacity in (None, 1.25, 4.0)]
+        [False, True, False]
     """
-    return routing.capacity * routing.top_k < routing.experts
+    capacity = routing.capacity
+    return capacity is not None and capacity * routing.top_k < routing.experts

@@ -185,10 +185,15 @@ class RunDirectory:
         except FileNotFoundError, ValueError, KeyError, TypeError:
             return False
 
+    def find_first_format(self) -> int | None:
+        """Returns the earliest format that a run's files name, if there are any."""
+        formats = (contents.get("format") for contents in self._read_descriptions())
+        return min((x for x in formats if type(x) is int and x > 0), default=None)
+
     def find_old_format(self) -> int | None:
         """Returns 1 to 4 if the run reads its data by the rules of that format."""
-        formats = [contents.get("format") for contents in self._read_descriptions()]
-        return next((number for number in (1, 2, 3, 4) if number in formats), None)
+        number = self.find_first_format()
+        return number if number in (1, 2, 3, 4) else None
 
     def holds_fp32(self) -> bool:
         """Returns whether the run has checkpoints, with all parameters in fp32."""

@@ -38,6 +38,7 @@ from diamond.runtime.core.checkpoints.layout import (
 from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.deprecated import update_stored_term
 from diamond.runtime.failures import SetupError
+from diamond.runtime.upgrade import former_defaults
 
 LIBRARIES = ("diamondc", "jax", "jaxlib", "flax", "optax", "numpy", "orbax-checkpoint")
 OPTIMIZER_FIELD = "train.optimizer"
@@ -177,6 +178,25 @@ def read_saved_scheme(saved: Meta, run_dir: Path) -> Scheme:
             f"the checkpoint in {run_dir} has a scheme that cannot be read: "
             f"{first.code} {first.message}, in {shorten(line, 80)!r}; {advice}"
         ) from error
+
+
+def upgrade_meta(saved: Meta, number: int) -> Meta:
+    """Writes the defaults of the format `number` into metadata of that format."""
+    if number > former_defaults.LAST_FORMAT or not isinstance(saved.get("scheme"), str):
+        return saved
+    try:
+        stored = load_stored(saved["scheme"])
+    except SchemeError:  # Whoever needs the scheme reports that.
+        return saved
+    stated = former_defaults.state_former_defaults(stored, number)
+    if stated == stored:
+        return saved
+    before, fields = _describe_fields(stored), read_strings(saved, "fields")
+    for name, text in _describe_fields(stated).items():
+        # A user's dataset or model takes the place of the scheme's in the fields.
+        if fields.get(name) == before[name]:
+            fields[name] = text
+    return saved | {"fields": fields, "scheme": emit_scheme(stated)}
 
 
 def read_strings(meta: Meta, key: str) -> dict[str, str]:

@@ -14,7 +14,7 @@ import os
 import stat
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -22,6 +22,7 @@ from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import MANIFEST_FILE, MAX_MANIFEST_BYTES
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.base.storage.visibility import wait_until_visible
+from diamond.runtime.core.checkpoints.identity import upgrade_meta
 from diamond.runtime.failures import RunError, SetupError, format_reason
 
 NAME = MANIFEST_FILE
@@ -38,7 +39,8 @@ ARRAYS_DIR = "state"  # Within that, Orbax puts the arrays in this one.
 # Its metadata may have the states of `loaders`, axes that `zero` shares, and the
 # `blocks_map` and `layer_dims` of blocks that are no plain list. The rows of its
 # stacked blocks may come from interleaved chunks of unequal depth.
-FORMAT_VERSION = 7
+# Format 8 has other defaults for the scheme (`upgrade/former_defaults.py`).
+FORMAT_VERSION = 8
 _ESCAPE_WARNING = ", and may lead outside the checkpoint"
 # A file that is missing, oversized, not regular or impossibly named is corrupt. Other
 # errors, such as `EIO` or `EACCES`, may be transient and must not discard a checkpoint.
@@ -158,6 +160,8 @@ def write_manifest(manifest: Manifest, directory: Path) -> None:
 def read_manifest(directory: Path) -> Manifest:
     """Reads and validates the manifest in the step directory `directory`.
 
+    The metadata of an earlier format is given in today's terms.
+
     Raises:
         CorruptCheckpointError: If the manifest is missing, malformed or modified.
         SetupError: On an I/O error that may be transient, or for a later format.
@@ -178,7 +182,7 @@ def read_manifest(directory: Path) -> Manifest:
             f"{path} has format {manifest.format}, but this release reads formats up "
             f"to {FORMAT_VERSION}: upgrade diamondc"
         )
-    return manifest
+    return replace(manifest, meta=upgrade_meta(manifest.meta, manifest.format))
 
 
 def check_files(manifest: Manifest, directory: Path) -> None:

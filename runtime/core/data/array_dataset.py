@@ -15,6 +15,7 @@ import jax
 import numpy as np
 
 from diamond.compiler.program.batches import cast_exactly
+from diamond.dsl.vocabulary.data import Arrays, Table
 from diamond.runtime.core.data.blocks import Array, BlockRows
 from diamond.runtime.core.data.dataset import (
     ALL_ROWS,
@@ -133,6 +134,12 @@ class ArrayDataset(OldDatasetNames):
 def get_32_bit_type(dtype: Any) -> np.dtype[Any]:
     """Returns int32 for integers and booleans, and float32 for anything else."""
     return np.dtype(np.int32 if dtype.kind in "iub" else np.float32)
+
+
+def keeps_fp64(config: object, precision: str) -> bool:
+    """Returns whether the batches of the data `config` may have 64-bit floats."""
+    is_read = isinstance(config, Arrays | Table) and config.read_as != "fp32"
+    return is_read and precision == "fp64"
 
 
 def cast_array(array: Array, name: str, dtype: Any = None) -> Array:

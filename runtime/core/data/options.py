@@ -52,6 +52,7 @@ class ReadOptions:
             the totals over all sites become known.
         remote: The files of tokens in `root` that have stayed in a bucket.
         num_drawn: If the data is divided among clients, how many a round draws.
+        precision: That of the run. Only under `fp64` may batches have 64-bit floats.
     """
 
     root: Path = Path()
@@ -72,3 +73,4 @@ class ReadOptions:
     may_lack_shards: bool = False
     remote: Remote = ALL_LOCAL
     num_drawn: int | None = None
+    precision: str = Train().precision

@@ -1,5 +1,6 @@
 """The linear layers of a mixture, which stack one kernel for each expert."""
 
+import functools
 from collections.abc import Callable
 from typing import Any
 
@@ -13,6 +14,8 @@ from diamond.runtime.core.models.layers import read_kernel
 
 # `(rows, kernels) -> rows` multiplies each row by its expert's kernel, `[E, m, n]`.
 Multiply = Callable[[jax.Array, Kernel], jax.Array]
+# `(rows, multiply) -> rows` maps `[..., inputs]` to `[..., outputs]`.
+Projection = Callable[[jax.Array, Multiply], jax.Array]
 
 
 class ExpertDense(nnx.Module):
@@ -36,14 +39,19 @@ class ExpertDense(nnx.Module):
         self.column_group, self.row_group = column_group, row_group
         self.adapter: Any = nnx.data(None)
 
-    def __call__(self, rows: jax.Array, multiply: Multiply) -> jax.Array:
-        """Maps `[..., inputs]` to `[..., outputs]`, with the outputs in one dim."""
-        y = apply_kernels(read_kernel(self.kernel), rows, multiply)
-        if self.adapter is None:
-            return y
-        a, b = self.adapter.read_factors()
-        low_rank = self.adapter.scale * apply_kernels(a, rows, multiply)
-        return y + apply_kernels(b, low_rank, multiply)
+    def read(self) -> Projection:
+        """Returns the layer as a function that sends no message."""
+        kernels, adapter = read_kernel(self.kernel), self.adapter
+        if adapter is None:
+            return functools.partial(apply_kernels, kernels)
+        a, b = adapter.read_factors()
+
+        def project(rows: jax.Array, multiply: Multiply) -> jax.Array:
+            y = apply_kernels(kernels, rows, multiply)
+            low_rank = adapter.scale * apply_kernels(a, rows, multiply)
+            return y + apply_kernels(b, low_rank, multiply)
+
+        return project
 
 
 def apply_kernels(

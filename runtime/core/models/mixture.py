@@ -1,14 +1,15 @@
 """A transformer whose feed-forward layers are sparse mixtures of experts.
 
 It replaces the dense transformer if the model has `experts`, or if a mesh axis has the
-`expert` strategy. A router sends each token to its top-k experts. Under that strategy,
-every expert has a fixed number of slots, and choices beyond that capacity are dropped.
-See `compiler/parallelism/expert.py` for the equations, the slot assignment and the
+`expert` strategy. A router sends each token to its top-k experts. With a `capacity`,
+every expert has a fixed number of slots, and choices beyond them are dropped. See
+`compiler/parallelism/expert.py` for the equations, the slot assignment and the
 communication cost. Otherwise `expert_tiles.py` applies the experts to all choices.
 
 The `apply_with_*` functions let losses treat dense models and mixtures uniformly.
 """
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -21,15 +22,15 @@ from jax.ad_checkpoint import checkpoint_name
 
 from diamond.compiler.backend.labels import label
 from diamond.compiler.parallelism.expert import (
-    ExpertSlots,
     assign_to_experts,
     compute_balance_loss,
     count_expert_slots,
 )
-from diamond.compiler.parallelism.layers.expert_tiles import sort_by_expert
+from diamond.compiler.parallelism.layers.expert_tiles import ExpertTiles, sort_by_expert
 from diamond.compiler.parallelism.layers.kernels import Kernel, apply_kernel
 from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
+from diamond.compiler.parallelism.layers.sharded_experts import apply_sharded_experts
 from diamond.compiler.parallelism.layers.token_shares import TokenShares
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.plan import EXPERT_DIM
@@ -48,6 +49,9 @@ from diamond.runtime.core.models.transformer import (
     TransformerModule,
     find_documents,
 )
+
+# `(rows, multiply, scales) -> rows` passes rows through their experts, and scales them.
+type _Experts = Callable[[jax.Array, Multiply, jax.Array | int], jax.Array]
 
 
 class RoutingStats(NamedTuple):
@@ -113,7 +117,8 @@ class Mixture(nnx.Module):
     @property
     def has_slots(self) -> bool:
         """Whether each expert takes a fixed number of rows, and may drop the rest."""
-        return self.expert_group is not None or may_drop_tokens(self.routing)
+        is_sent = self.expert_group is not None and self.routing.capacity is not None
+        return is_sent or may_drop_tokens(self.routing)
 
     def __call__(
         self, x: jax.Array, shares: TokenShares | None = None
@@ -136,13 +141,15 @@ class Mixture(nnx.Module):
         if self.tensor_group is not None:
             tokens = tokens if shares else self.tensor_group.copy_to_group(tokens)
             weights = self.tensor_group.copy_to_group(weights)
-        y, slots = self._dispatch_and_combine(tokens, weights.astype(x.dtype), choices)
+        y, has_slot = self._dispatch_and_combine(
+            tokens, weights.astype(x.dtype), choices
+        )
         y = y.reshape(x.shape)
         # Under tensor parallelism these are partial sums. Reducing after the combine
         # sends one vector per token instead of one per slot.
         if self.tensor_group is not None:
             y = (shares or self.tensor_group).sum_over_group(y)
-        has_slot = slots.has_slot.reshape(len(x), -1)  # [examples, tokens * top_k]
+        has_slot = has_slot.reshape(len(x), -1)  # [examples, tokens * top_k]
         dropped = 1 - has_slot.mean(axis=1, dtype=probabilities.dtype)
         # A model's own experts are balanced within each example, so that the split of a
         # batch does not matter. The others are balanced over all tokens of `x`.
@@ -171,22 +178,30 @@ class Mixture(nnx.Module):
 
     def _dispatch_and_combine(
         self, tokens: jax.Array, weights: jax.Array, choices: jax.Array
-    ) -> tuple[jax.Array, ExpertSlots]:
-        """Returns the weighted sum of each token's experts, and the choices' slots."""
+    ) -> tuple[jax.Array, jax.Array]:
+        """Returns the weighted sum of each token's experts, and which choices count."""
+        num_experts, apply = self.routing.experts, self._read_experts()
         if self.has_slots:
             capacity = count_expert_slots(self.routing, len(tokens))
-            slots = assign_to_experts(choices, self.routing.experts, capacity)
-            y = slots.combine(self._apply_to_slots(slots.dispatch(tokens)), weights)
-        else:
-            tiles = sort_by_expert(choices, self.routing.experts)
-            slots, rows = tiles.slots, tiles.dispatch(tokens)
+            slots = assign_to_experts(choices, num_experts, capacity)
+            outputs = self._apply_to_slots(apply, slots.dispatch(tokens))
+            return slots.combine(outputs, weights), slots.has_slot
+
+        def apply_to_tiles(tiles: ExpertTiles, x: jax.Array, w: jax.Array) -> jax.Array:
             # The last layer is linear, so its inputs can take the router's weights. The
             # backward pass then needs no copy of its outputs.
-            scales = slots.spread(weights)
-            y = tiles.combine(self._apply_experts(rows, tiles.multiply, scales))
-        return y, slots
+            rows, scales = tiles.dispatch(x), tiles.slots.spread(w)
+            return tiles.combine(apply(rows, tiles.multiply, scales))
 
-    def _apply_to_slots(self, x: jax.Array) -> jax.Array:
+        if (group := self.expert_group) is None:
+            y = apply_to_tiles(sort_by_expert(choices, num_experts), tokens, weights)
+        else:
+            y = apply_sharded_experts(
+                group, num_experts, apply_to_tiles, tokens, weights, choices
+            )
+        return y, jnp.ones(choices.shape, bool)
+
+    def _apply_to_slots(self, apply: _Experts, x: jax.Array) -> jax.Array:
         """Maps `[experts, slots, width]` to the same shape, on any devices."""
 
         def multiply(rows: jax.Array, kernels: Kernel) -> Any:
@@ -194,29 +209,31 @@ class Mixture(nnx.Module):
             return checkpoint_name(product, EXPERT_PRODUCT)
 
         if self.expert_group is None:
-            return self._apply_experts(x, multiply)
+            return apply(x, multiply, 1)
         # [E, C, width] -> [E/N, N C, width] on each of N devices, and back.
         x = self.expert_group.all_to_all(x, split_dim=0, concat_dim=1)
-        y = self._apply_experts(x, multiply)
+        y = apply(x, multiply, 1)
         return self.expert_group.all_to_all(y, split_dim=1, concat_dim=0)
 
-    def _apply_experts(
-        self, rows: jax.Array, multiply: Multiply, scales: jax.Array | int = 1
-    ) -> jax.Array:
-        """Passes rows through the experts that `multiply` knows, and scales them."""
+    def _read_experts(self) -> _Experts:
+        """Returns this device's experts as a function, which a conditional may call."""
+        project_up, project_down = (
+            layer.read()
+            if isinstance(layer, ExpertDense)
+            else functools.partial(apply_kernels, read_kernel(layer))
+            for layer in (self.up, self.down)
+        )
 
-        def project(layer: Any, x: jax.Array) -> jax.Array:
-            if isinstance(layer, ExpertDense):
-                return layer(x, multiply)
-            return apply_kernels(read_kernel(layer), x, multiply)
+        def apply(rows: jax.Array, multiply: Multiply, scales: Any) -> jax.Array:
+            up = project_up(rows, multiply)
+            if self.is_gated:
+                gate, up = jnp.split(up, 2, axis=-1)
+                hidden = jax.nn.silu(gate) * up
+            else:
+                hidden = jax.nn.gelu(up)
+            return project_down(scales * hidden, multiply)
 
-        up = project(self.up, rows)
-        if self.is_gated:
-            gate, up = jnp.split(up, 2, axis=-1)
-            hidden = jax.nn.silu(gate) * up
-        else:
-            hidden = jax.nn.gelu(up)
-        return project(self.down, scales * hidden)
+        return apply
 
 
 class MixtureBlock(BlockBase):
@@ -312,8 +329,8 @@ def apply_with_metrics(
 ) -> tuple[Any, dict[str, jax.Array]]:
     """Applies a model for evaluation and returns its outputs and per-example metrics.
 
-    A mixture under `expert` reports `dropped`, the fraction of routing choices that
-    exceeded expert capacity. Other models report no metrics. With `may_factor`, a long
+    A mixture with a `capacity` reports `dropped`, the fraction of routing choices that
+    exceeded it. Other models report no metrics. With `may_factor`, a long
     sequence gives `WholeLogits`. One device's shard of a transformer takes whole
     examples, and returns the outputs for all of their tokens and classes.
     """
@@ -345,7 +362,7 @@ def prepare_evaluation(module: Any) -> Any:
 
 def _has_capacity(module: Any) -> bool:
     """Returns whether a model has experts whose capacity `expert` has set."""
-    if not isinstance(module, MixtureModule):
+    if not isinstance(module, MixtureModule) or module.routing.capacity is None:
         return False
     return may_drop_tokens(module.routing) or not module.blocks[0].mlp.belongs_to_model
 
@@ -354,7 +371,7 @@ def lift_capacity(model: Any) -> Any:
     """Gives any experts of `model` a slot for every token, so that none is dropped."""
     for _, node in nnx.iter_graph(model):
         if isinstance(node, Mixture):
-            node.routing = replace(node.routing, capacity=float(node.routing.experts))
+            node.routing = replace(node.routing, capacity=None)
     return model
 
 

@@ -49,7 +49,7 @@ from diamond.runtime.extensions.tables.files.columns import (
 from diamond.runtime.extensions.tables.files.digests import load_or_compute
 from diamond.runtime.extensions.tables.files.forms import refuse_close_calls
 from diamond.runtime.extensions.tables.files.reading import Reading, open_table
-from diamond.runtime.extensions.tables.files.slabs import make_exact
+from diamond.runtime.extensions.tables.files.slabs import choose_types
 from diamond.runtime.extensions.tables.files.source import (
     RowBlock,
     count_rows,
@@ -385,7 +385,7 @@ def _scan(config: Table, options: ReadOptions) -> ScannedTable:
         raise DataError(NO_TARGET)
     text = open_text_column(config, find_folder(model, root))
     blocks, reading = open_table(config, options)
-    blocks = make_exact(blocks) if is_exact else blocks
+    blocks = choose_types(blocks, config, model, options.precision)
     # The recommender model `factors` takes only the two categorical columns of user and
     # item. Other columns, such as times, must not become inputs by default.
     chosen = replace(config, inputs=config.categories) if has_codes else config
@@ -440,7 +440,8 @@ def _scan(config: Table, options: ReadOptions) -> ScannedTable:
             return table
         return table._replace(declarations=list_declarations(blocks, layout, stats))
 
-    if max(num_bytes, category_bytes) * (2 if is_exact else 1) <= MAX_IN_MEMORY_BYTES:
+    is_fp64 = blocks[0].file.dtype is np.float64
+    if max(num_bytes, category_bytes) * (2 if is_fp64 else 1) <= MAX_IN_MEMORY_BYTES:
         table = build(*scan_rows(blocks, config, layout, limit))
         if is_guessed and not any(block.file.is_converted for block in blocks):
             for fault in _list_faults_of_format_1(table):
@@ -456,7 +457,7 @@ def _scan(config: Table, options: ReadOptions) -> ScannedTable:
     # another batch size finds the same entry.
     form = "hashed" if limit == HASHED else has_codes
     rules = blocks[0].file.rules
-    manner = rules.guesses_types, rules.lacks_cohorts, is_exact
+    manner = rules.guesses_types, rules.lacks_cohorts, is_exact, is_fp64
     settings = replace(config, batch=1), loss, manner, form
     cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)

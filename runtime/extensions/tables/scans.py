@@ -24,7 +24,7 @@ from diamond.runtime.base.storage.untrusted_json import check_count, check_type
 from diamond.runtime.core.data.dataset import fold_name
 from diamond.runtime.core.data.source import ScanFormat
 
-# Features and weights are read as float32, so no real value exceeds `MAX_VALUE`.
+# Features and weights must fit float32, so no real value exceeds `MAX_VALUE`.
 # `MAX_SUM` leaves ample room for sums of such values or of their squares. A scan with
 # larger numbers is refused.
 MAX_VALUE = 3.5e38

@@ -95,6 +95,7 @@ from diamond.runtime.federation.state.results import (
     explain_missing_model,
 )
 from diamond.runtime.federation.state.saved_work import BehindError, SavedWork
+from diamond.runtime.upgrade.former_defaults import state_former_defaults
 
 _STOPPED_IN_PLANNING = "stopped while planning; the same command resumes"
 
@@ -195,7 +196,12 @@ def serve_sites(
     while True:
         try:
             return _serve(
-                serving, options, progress, accepted, may_change_data=may_change_data
+                scheme,
+                serving,
+                options,
+                progress,
+                accepted,
+                may_change_data=may_change_data,
             )
         except RestartError as error:
             port = error.port
@@ -209,7 +215,7 @@ def serve_sites(
                 if not catch_up(error.backup, run, progress.note):
                     # The user has judged the change by the outdated record.
                     options = replace(options, may_change=False)
-            serving = _choose_serving(scheme, options)
+        serving = _choose_serving(scheme, options)
         # The run now has other steps than the user knew of.
         accepted.expire()
         may_change_data = False
@@ -229,16 +235,20 @@ def _hold_run(
 
 
 def _choose_serving(scheme: Scheme, options: ServeOptions) -> Serving[Any]:
-    """Calls `choose_serving`, by default with the `--hosts` that the run has had."""
+    """Calls `choose_serving` with the run's defaults, and its last `--hosts`."""
+    record = read_record(options.run_dir)
     num_hosts = options.num_hosts or recall_hosts(scheme, options.run_dir)
     if options.branch_from:
         check_branch_support(scheme, "serve", SetupError)
         origin, _ = split_checkpoint(options.branch_from)
         num_hosts = num_hosts or recall_hosts(scheme, origin)
-    return choose_serving(scheme, num_hosts)
+        record = record if record.scheme else read_record(origin)
+    began_in = record.format if record.saved else None
+    return choose_serving(state_former_defaults(scheme, began_in), num_hosts)
 
 
 def _serve(
+    written: Scheme,
     serving: Serving[Any],
     options: ServeOptions,
     progress: Progress,
@@ -260,7 +270,9 @@ def _serve(
     listing = imported.listing if imported else {}
     if adapters := get_adapter_folder(scheme) or "":
         read_peft_folder(options.root, adapters)  # No site should fetch one in vain.
-    text = model_transfer.mark_scheme(emit_scheme(scheme), listing)
+    # Sites have agreed to the text as it was written, and add former defaults
+    # themselves.
+    text = model_transfer.mark_scheme(emit_scheme(written), listing)
     with contextlib.ExitStack() as stack:
         run = stack.enter_context(_hold_run(scheme, options))
         record, spec = _open_record(
@@ -448,6 +460,8 @@ def _open_record(
         record_batch(record, scheme, run.path)
     else:
         check_new_codecs(scheme, run)
+        if state_former_defaults(scheme, record.format) != scheme:
+            record.gathered = {}  # The sites have read their data otherwise.
     if (text, serving.recorded_hosts) != (record.scheme, record.hosts):
         record.scheme = text
         record.hosts = serving.recorded_hosts

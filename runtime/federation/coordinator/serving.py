@@ -74,7 +74,7 @@ class Serving[SpecT: RunSpec](ABC):
     """The parts of a coordinator that depend on what its sites are.
 
     Attributes:
-        scheme: The scheme as the user has written it.
+        scheme: The user's scheme, with the defaults under which the run began.
         num_sites: The number of sites.
         hosted: The pipeline whose stages the sites are, if they are stages.
         recorded_hosts: The value of `Record.hosts`.

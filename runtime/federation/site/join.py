@@ -44,6 +44,7 @@ from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.state.growth import may_change_batch
 from diamond.runtime.federation.state.record import read_site_file
 from diamond.runtime.federation.state.results import decode_result
+from diamond.runtime.upgrade.former_defaults import state_former_defaults
 
 REDIAL_SECONDS = 2.0  # the first pause before the site dials again
 # Each pause is `BACKOFF` times the one before, up to `MAX_BACKOFF` times the first. The
@@ -229,6 +230,7 @@ class _Site:
         state = self._state
         site = self._state.identity.site
         scheme = state.options.load(state.dialog.text)
+        scheme = state_former_defaults(scheme, state.offer.format)
         scheme = rules.keep_unit(scheme, state.progress.note)
         num_hosts = state.dialog.hosts
         has_policy = bool(state.options.policies)

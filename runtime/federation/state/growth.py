@@ -37,6 +37,7 @@ from diamond.runtime.federation.state.changes import ADDED, must_restart
 from diamond.runtime.federation.state.cuts import find_blocks, recut_meta
 from diamond.runtime.federation.state.record import FormerSettings, Record
 from diamond.runtime.federation.state.row_length import copy_context
+from diamond.runtime.upgrade.former_defaults import state_former_defaults
 
 # The other settings have shaped the sites' descriptions of their data, or their privacy
 # budgets, both of which last for the whole run.
@@ -70,7 +71,7 @@ def plan_served_start(
     problem = ""
     if record.sizes and spec.session.counts_epochs:
         place = Place(parse_sizes(record.sizes))
-        written = identity.read_saved_scheme({"scheme": record.scheme}, run_dir)
+        written = _read_served_scheme(record, run_dir)
         if isinstance(written.train.steps, Epochs):
             place = place.since(record.data_step)
         size = spec.session.step_examples
@@ -167,7 +168,7 @@ def record_batch(record: Record, scheme: Scheme, run_dir: Path) -> None:
     size = measure_batch(
         scheme, SkippedBatches(tuple(record.left_out)).batch_index(step)
     )
-    old = identity.read_saved_scheme({"scheme": record.scheme}, run_dir)
+    old = _read_served_scheme(record, run_dir)
     place = Place(parse_sizes(record.sizes) or [measure_batch(old)])
     last = place.sizes[-1]
     # A run that has gone back to before a change keeps the batches that its sites have.
@@ -177,6 +178,12 @@ def record_batch(record: Record, scheme: Scheme, run_dir: Path) -> None:
         for summary in filter(None, record.gathered.get(SUMMARY, ())):
             for _, shape in summary["shapes"].values():
                 shape[0] = getattr(scheme.data, "batch", 0)
+
+
+def _read_served_scheme(record: Record, run_dir: Path) -> Scheme:
+    """Returns the scheme that was last served, with the defaults of its run."""
+    written = identity.read_saved_scheme({"scheme": record.scheme}, run_dir)
+    return state_former_defaults(written, record.format)
 
 
 def _copy_batch(old: Scheme, new: Scheme) -> Scheme:
@@ -213,7 +220,7 @@ def add_sites(record: Record, scheme: Scheme, run_dir: Path) -> None:
             its sites and its batch size. It is also raised if the run has masked sums,
             or its sites do not each read files of their own.
     """
-    old = identity.read_saved_scheme({"scheme": record.scheme}, run_dir)
+    old = _read_served_scheme(record, run_dir)
     before = record.meta["mesh"][old.mesh[0].name]
     after = scheme.mesh[0].size
     if is_masked(old):

@@ -25,6 +25,7 @@ from diamond.runtime.base.storage.sites import (
     check_version,
 )
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.core.checkpoints.identity import upgrade_meta
 from diamond.runtime.core.data.place import BatchSize
 from diamond.runtime.core.training.schedule import is_archive_due
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
@@ -307,7 +308,13 @@ def _parse_record(**stored: Any) -> Record:
     for name in ("saved", "archived", "origin", "former", "sizes", "starts", "changes"):
         if name in stored:
             stored[name] = from_json(stored[name], hints[name])
-    return Record(**stored)
+    record = Record(**stored)
+    record.meta = upgrade_meta(record.meta, record.format)
+    record.former = [
+        FormerSettings(x.last_step, upgrade_meta(x.meta, record.format))
+        for x in record.former
+    ]
+    return record
 
 
 def read_record(run_dir: Path) -> Record:

@@ -43,8 +43,6 @@ STRATEGIES = (
     _PIPELINE,
     "sequence",
 )
-# A further one for a mixture. It may drop tokens, of which the planner warns.
-EXPERT = "expert(capacity = 1.25)"
 # The first guess of a pipeline has up to so many microbatches for each stage: few
 # within a host, and many on a network, where they hide the messages.
 _BUS_MICROBATCHES, _NETWORK_MICROBATCHES = 8, 32
@@ -175,7 +173,7 @@ def _adapt_options(
         listed = _list_options(decision.holes, several)
         return decision._replace(options=listed, guess=likely)
     texts = list(STRATEGIES)
-    texts += [EXPERT] if find_own_experts(scheme.model) else ()
+    texts += ["expert"] if find_own_experts(scheme.model) else ()
     texts += TABLE_STRATEGIES if isinstance(scheme.model, Clicks | PluginModel) else ()
     if crosses_hosts(axis):
         # Once the two that send the least are priced, bounds often rule out the rest.

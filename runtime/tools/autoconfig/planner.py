@@ -31,7 +31,6 @@ from diamond.runtime.failures import InvalidSchemeError, SetupError, wrap_value_
 from diamond.runtime.tools.autoconfig.candidates import Candidate, Pricer
 from diamond.runtime.tools.autoconfig.cut_bits import estimate_step_seconds, fit_bits
 from diamond.runtime.tools.autoconfig.decisions import (
-    EXPERT,
     Decision,
     Values,
     complete_decisions,
@@ -53,10 +52,6 @@ NUM_MEASURED = 6
 # A pipeline's link is slow if its activations take this share of the time to compute.
 SLOW_LINK_SHARE = 0.25
 _ROUTES = "if the coordinator relays", f"{DIRECT_ROUTES} (--direct)"
-_DROPS_TOKENS = (
-    f"the first row has `{EXPERT}`, which drops the tokens beyond an expert's "
-    "capacity: to keep them all, write another row's strategy in place of `auto`"
-)
 
 
 def search_file(
@@ -120,8 +115,6 @@ def search_file(
     best = search.run()
     _warn_of_slow_pipeline(search, best, note)
     _advise_order(search, best, note)
-    if EXPERT in best.values.values():
-        note(as_warning(_DROPS_TOKENS))
     if best.stages:
         other = pricer.reprice(best._replace(is_direct=not best.is_direct), None)
         note(

@@ -22,6 +22,11 @@ from diamond.runtime.base.system.plugin_errors import list_plugin_files
 from diamond.runtime.core.checkpoints.identity import describe_run
 from diamond.runtime.core.tasks.user_code.digests import CodeDigests
 from diamond.runtime.core.training.session import Session
+from diamond.runtime.upgrade.former_defaults import (
+    LAST_FORMAT,
+    omit_former_defaults,
+    state_former_defaults,
+)
 
 # A larger file is known by its size and time of change, as reading it takes too long.
 MAX_HASHED_BYTES = 2**30
@@ -72,7 +77,11 @@ def identify_training(
         held_out: The result of `hash_held_out`.
     """
     train, fingerprint = session.scheme.train, session.data.fingerprint
-    run = describe_run(session.scheme, "mesh", fingerprint.digests, session.user_parts)
+    # Journals of format 4 know their trainings by the spelling of their time.
+    spelled = omit_former_defaults(session.scheme)
+    run = describe_run(spelled, "mesh", fingerprint.digests, session.user_parts)
+    if state_former_defaults(session.scheme, LAST_FORMAT) != session.scheme:
+        run["fields"]["defaults"] = LAST_FORMAT + 1
     del run["fields"]["train.seed"], run["versions"]["python"]
     run["versions"]["diamondc"] = TRAINING_VERSION
     # The digests cover only the shapes of files that are read lazily.

@@ -61,12 +61,13 @@ from diamond.runtime.tools.comparison.identity import (
     hash_held_out,
     identify_training,
 )
-from diamond.runtime.tools.comparison.journal import Journal
+from diamond.runtime.tools.comparison.journal import Journal, has_former_defaults
 from diamond.runtime.tools.comparison.names import RECORD_KEY, TrainingName, choose_name
 from diamond.runtime.tools.monitoring.status import read_run_info
 from diamond.runtime.tools.sweeps.programs import Programs
 from diamond.runtime.tools.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.tools.sweeps.trial import Trial
+from diamond.runtime.upgrade.former_defaults import LAST_FORMAT, state_former_defaults
 
 if TYPE_CHECKING:
     from diamond.runtime.tools.sweeps.proposals import Proposer
@@ -160,21 +161,35 @@ class Search(Standings):
     """
 
     def __init__(self, subject: Subject, options: Options, note: LogFn) -> None:
-        scheme, _, source_map = subject.start
+        scheme = subject.start.scheme
         self.subject, self.options = subject, options
-        criterion = options.criterion or scheme.train.keep or Best()
+        self._criterion = criterion = options.criterion or scheme.train.keep or Best()
         sign = 1 if is_lower_better(criterion) else -1
         super().__init__(scheme.name, criterion.metric, sign, subject.domains)
         self.history: list[tuple[float, float]] = []
         self._note = note
         self._proposer = _make_proposer(subject.domains, self.sign, scheme)
         self._is_exhausted = False
+        pattern = f"{glob.escape(scheme.name)}-*/{JOURNAL_FILE}"
+        earlier = options.peers.run_on_first(
+            lambda: [
+                path.parent.name
+                for path in options.out.glob(pattern)
+                if has_former_defaults(path)
+            ]
+        )
+        if not (earlier and self._open(LAST_FORMAT) in earlier):
+            self._open()
 
+    def _open(self, began_in: int | None = None) -> str:
+        """Opens the scheme with the defaults of a format, and names its directory."""
+        subject, options, note = self.subject, self.options, self._note
+        scheme, _, source_map = subject.start
         root = Path(subject.source.name).parent
 
         def opener(scheme: Scheme) -> Session:
             return open_session(
-                scheme,
+                state_former_defaults(scheme, began_in),
                 root,
                 num_devices=count_trial_devices(scheme, options.num_devices),
                 peers=options.peers,
@@ -187,13 +202,14 @@ class Search(Standings):
         self.programs = Programs(opener, paths, self._take_shortcuts)
         with keep_precision(), source_map.locate_errors():
             session = self.programs.prepare(scheme)
-            check_measurable(session, make_target(criterion, 0))
+            check_measurable(session, make_target(self._criterion, 0))
             self.held_out = hash_held_out(session)
             training = identify_training(session, root, options.plugins, self.held_out)
             code = training.code | _digest_listed_code(subject, opener)
         # These decide how a run ends, although not what it computes at a step.
         train = session.scheme.train
-        rules = train.seed, train.evaluate, train.keep, train.stop, train.non_finite
+        keep, stop = scheme.train.keep, scheme.train.stop
+        rules = train.seed, train.evaluate, keep, stop, train.non_finite
         parts = [self.metric, self.sign, options.prunes, rules]
         parts += [subject.domains, _hash_listed_files(subject.domains, root)]
 
@@ -214,6 +230,7 @@ class Search(Standings):
         if options.peers.run_on_first(self._is_from_earlier_release):
             # Its trials go on with the arithmetic that they began with.
             self.programs = Programs(opener, paths, lambda session: session)
+        return self.directory.name
 
     def _take_shortcuts(self, session: Session) -> Session:
         # Each such trial would compile the whole mesh too, for its certificate.

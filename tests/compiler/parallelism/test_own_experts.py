@@ -44,6 +44,8 @@ MESHES = {
         ("site", 2, {}),
         ("stage", 2, Pipeline("zero_bubble", microbatches=2)),
     ),
+    "experts": (("lane", 4, Expert()),),
+    "experts and tensor": (("lane", 2, Expert()), ("chip", 2, Tensor())),
     "experts with room": (("lane", 2, Expert(capacity=2.0)),),
 }
 

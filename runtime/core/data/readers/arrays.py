@@ -30,7 +30,11 @@ from diamond.dsl.vocabulary.losses import (
 from diamond.dsl.vocabulary.partition import Files
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.core.data import old_formats
-from diamond.runtime.core.data.array_dataset import ArrayDataset, explain_lone_class
+from diamond.runtime.core.data.array_dataset import (
+    ArrayDataset,
+    explain_lone_class,
+    keeps_fp64,
+)
 from diamond.runtime.core.data.blocks import BlockRows
 from diamond.runtime.core.data.dataset import Fingerprint, LogFn
 from diamond.runtime.core.data.options import ReadOptions
@@ -82,8 +86,9 @@ class NamedArray(NamedTuple):
 def open_arrays(config: Arrays, options: ReadOptions) -> ArrayDataset:
     """Opens two arrays of an `.npz` archive, or a pair of `.npy` files.
 
-    Batches are cast to int32 or float32. Under a cross-entropy loss, targets count as
-    classes if they are non-negative and integer-valued, or one-hot.
+    Batches are cast to int32 or float32, but a run in fp64 keeps float64. Under a
+    cross-entropy loss, targets count as classes if they are non-negative and
+    integer-valued, or one-hot.
 
     Raises:
         DataError: If a file or key is missing, an array is not numeric, the shapes
@@ -138,9 +143,11 @@ def open_arrays(config: Arrays, options: ReadOptions) -> ArrayDataset:
                 "`binary_cross_entropy` needs targets of 0 and 1"
             )
     fingerprint = _make_fingerprint(array_per_file, root)
+    arrays, dtypes = {"x": inputs.rows, "y": targets.rows}, dict[str, Any]()
+    if keeps_fp64(config, options.precision):
+        dtypes = {key: x.dtype for key, x in arrays.items() if x.dtype == np.float64}
     # Booleans keep their type, since a model's `~x` means something else for an
     # integer: `~1` is not 0.
-    dtypes = {}
     if inputs.rows.dtype == bool and options.rules.widens_integers:
         old_formats.warn(log, f"the booleans of {inputs.name} are integers")
         fingerprint = replace(fingerprint, preprocessing=old_formats.FORMAT_1_MARKER)
@@ -159,7 +166,7 @@ def open_arrays(config: Arrays, options: ReadOptions) -> ArrayDataset:
     if options.is_private and num_classes and config.classes is None:
         lone_class = _find_lone_class(inputs.rows, targets.rows, num_classes - 1)
     return ArrayDataset(
-        {"x": inputs.rows, "y": targets.rows},
+        arrays,
         train_rows,
         held_out_rows,
         config.batch,

@@ -22,5 +22,5 @@ def describe_evaluation(
     if metrics.get("dropped", 0) > MAX_DROPPED:
         yield as_warning(
             f"the experts have no room for over {MAX_DROPPED:.0%} of their tokens "
-            "(`dropped`), which skip them: if that lasts, raise `capacity` of `expert`"
+            "(`dropped`), which skip them: raise or remove `capacity` of `expert`"
         )

@@ -10,6 +10,11 @@ smaller *slabs*.
 
 from collections.abc import Iterator, Sequence
 
+import numpy as np
+
+from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.runtime.core.data.array_dataset import keeps_fp64
 from diamond.runtime.extensions.tables.files.formats import (
     InMemoryReader,
     ParquetReader,
@@ -24,9 +29,19 @@ from diamond.runtime.failures import as_data_error
 SLAB_VALUES = 2**19
 
 
-def make_exact(blocks: Sequence[RowBlock]) -> list[RowBlock]:
-    """Returns the same blocks, whose numbers are read in float64."""
-    return replace_files(blocks, lambda file: file._replace(is_exact=True))
+def choose_types(
+    blocks: Sequence[RowBlock], config: Table, model: object, precision: str
+) -> list[RowBlock]:
+    """Returns the same blocks, with the types in which a run reads their numbers."""
+    is_exact = find_regime(model).precision == "fp64"
+    dtype = np.float64 if is_exact or keeps_fp64(config, precision) else np.float32
+    # Scaling magnifies the last digits of large numbers, which float32 would have lost.
+    is_wide = config.read_as == "fp64" if config.read_as else config.scale != "none"
+    read_type = np.float64 if is_wide else dtype
+    return replace_files(
+        blocks,
+        lambda x: x._replace(is_exact=is_exact, read_type=read_type, dtype=dtype),
+    )
 
 
 def iter_slabs(

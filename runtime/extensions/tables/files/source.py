@@ -105,6 +105,8 @@ class TableFile(NamedTuple):
             as its `--site-data` file says.
         follow_up: The column that is computed from two dates, if there is one.
         stamp: The stamp that `path` had before `reader` read from it.
+        read_type: The type in which inputs are read and scaled.
+        dtype: The type of the numbers in a batch.
     """
 
     path: Path
@@ -122,11 +124,8 @@ class TableFile(NamedTuple):
     described: Mapping[str, SiteColumn] = {}
     follow_up: FollowUp = FollowUp()
     stamp: Stamp | None = None
-
-    @property
-    def dtype(self) -> type[np.floating[Any]]:
-        """The type in which numbers are read."""
-        return np.float64 if self.is_exact else np.float32
+    read_type: type[np.floating[Any]] = np.float32
+    dtype: type[np.floating[Any]] = np.float32
 
     @property
     def has_cohort(self) -> bool:

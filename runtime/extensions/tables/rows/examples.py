@@ -293,7 +293,9 @@ class ExampleReader:
             # the whole table, so a change in one block would alter the checksums of
             # all.
             if not self.is_exact:
-                raw = b"\0".join(text.read(slab)) if text else numbers.data
+                # They are rounded alike under any `scale`, which may thus change.
+                rounded = numbers.astype(self.dtype, copy=False)
+                raw = b"\0".join(text.read(slab)) if text else rounded.data
                 check(raw, targets.data)
             elif not is_checked:
                 # The values' bits are added up as integers, and only those sums are
@@ -336,16 +338,18 @@ class ExampleReader:
             if self.encoder.layout.has_text_target:
                 codes = pc.index_in(read_strings(column), value_set=pa.array(values))
                 return np.asarray(codes.to_numpy(), np.int32)
-            numbers = read_numbers(column, self.dtype)
+            # Two classes may differ only in digits that float32 lacks.
+            numbers = read_numbers(column, np.float64 if values else self.dtype)
         if not np.isfinite(numbers).all():
             row = int(np.argmin(np.isfinite(numbers)))
             raise DataError(f"{block.locate(row)}: target `{name}` is not finite")
         self._roles.check_targets(block, name, numbers)
         if values and values != tuple(range(len(values))):
             order = np.argsort(values)
-            ranks = np.searchsorted(np.array(values, self.dtype), numbers, sorter=order)
+            ranks = np.searchsorted(np.array(values), numbers, sorter=order)
             classes = order.take(ranks, mode="clip")
             # A target that equals the loss's `ignore` value stays as it is, so that the
             # loss still recognizes and skips it.
             return np.where(numbers == self._ignored, numbers, classes).astype(np.int32)
-        return numbers.astype(np.int32) if self.class_encoding.num_classes else numbers
+        dtype = np.int32 if self.class_encoding.num_classes else self.dtype
+        return numbers.astype(dtype, copy=False)

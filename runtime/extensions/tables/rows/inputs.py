@@ -139,6 +139,7 @@ class InputEncoder(NamedTuple):
         elif self.config.scale == "limits":
             low, high = self._list_limits().astype(numbers.dtype).T
             numbers = (2 * numbers - low - high) / (high - low)
+        numbers = numbers.astype(block.file.dtype, copy=False)
         matrices = [numbers]
         vocabularies = zip(self.layout.categories, self.stats.categories, strict=True)
         for name, values in vocabularies:
@@ -218,8 +219,8 @@ class InputEncoder(NamedTuple):
                 is_finite[:, index] |= np.isnan(numbers[:, index])
         if is_finite.all():
             return
-        is_refused = np.isinf(numbers)
-        problem = f"contains a value that is not finite in fp{8 * numbers.itemsize}"
+        is_refused, bits = np.isinf(numbers), 64 if block.file.is_exact else 32
+        problem = f"contains a value that is not finite in fp{bits}"
         if self.config.missing == "refuse" and not is_refused.any():
             is_refused = ~is_finite
             problem = (

@@ -112,7 +112,7 @@ def _list_outliers(
     """Returns a warning for each column that has numbers beyond its known range."""
     if not any(isinstance(term, Within) for term in config.known):
         return []
-    low, high = list_bounds(config, layout).astype(blocks[0].file.dtype)
+    low, high = list_bounds(config, layout).astype(blocks[0].file.read_type)
     features = (read_features(block, layout) for block in blocks)
     counts: Any = sum(((x < low) | (x > high)).sum(axis=0) for x in features)
     by_name = {layout.find_column(i): int(n) for i, n in enumerate(counts) if n}

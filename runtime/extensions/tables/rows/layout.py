@@ -42,7 +42,7 @@ MAX_CLASSES = 100_000
 def read_features(block: RowBlock, layout: ColumnLayout) -> Floats:
     """Reads a block's numeric features as `[rows, numeric_width]`, NaN if null."""
     table = block.read(layout.numbers)
-    dtype, shape = block.file.dtype, (block.num_rows, layout.numeric_width)
+    dtype, shape = block.file.read_type, (block.num_rows, layout.numeric_width)
     # Gradient descent picks single rows, so it gets a row-major matrix. Learning by
     # sums takes all rows at once, so it gets a column-major one, into which the file's
     # columns copy faster.
@@ -57,6 +57,9 @@ def read_features(block: RowBlock, layout: ColumnLayout) -> Floats:
             else:
                 values[:, start] = read_numbers(table[name], dtype)
         start += max(width, 1)
+    # What float32 cannot hold is refused in any type, since its square may overflow.
+    if dtype is np.float64 and not block.file.is_exact:
+        values[np.abs(values) > np.finfo(np.float32).max] = np.inf
     return values
 
 

@@ -241,7 +241,8 @@ def _scan_block(
     # column's standard deviation would then be tiny and not 0, and scaling would
     # enlarge that error into what looks like a real input to a regression. Such a
     # column's mean is therefore set to its one value.
-    if for_sums:
+    # Sums of float32 values have no such error, since they are taken in float64.
+    if for_sums or (block.file.read_type is np.float64 and not block.file.is_exact):
         lowest = numbers.min(axis=0, where=is_finite, initial=np.inf)
         highest = numbers.max(axis=0, where=is_finite, initial=-np.inf)
         means = np.where(lowest == highest, lowest, means)

@@ -269,7 +269,7 @@ def _concat_features(
     # Targets and the held-out split are the same for all parties.
     first = next(iter(datasets.values()))
     width = max(party.width for party in encoded)
-    inputs = np.zeros((len(first.arrays["x"]), len(encoded), width), np.float32)
+    inputs = np.zeros((len(first.arrays["x"]), len(encoded), width), first.dtypes["x"])
     rows = np.arange(len(inputs))
     for party, data in datasets.items():
         inputs[:, party, : encoded[party].width] = data.arrays["x"][rows]

@@ -22,7 +22,7 @@ def test_a_kill_at_any_byte_loses_only_the_line_that_it_tears(path):
     journal.put(("a", 1), [1.5])
     journal.put(("b", None), 25)
     whole = path.read_bytes()
-    assert whole == b'{"format": 4}\n["a", 1, [1.5]]\n["b", null, 25]\n'
+    assert whole == b'{"format": 5}\n["a", 1, [1.5]]\n["b", null, 25]\n'
     for size in range(len(whole)):
         path.write_bytes(whole[:size])
         reopen(path).put(("c",), 3)
@@ -69,7 +69,7 @@ def test_without_a_writable_file_values_stay_in_memory(tmp_path):
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ('{"format": 5}\n', "has format 5, and this release reads format 4"),
+        ('{"format": 6}\n', "has format 6, and this release reads format 5"),
         ('{"step": 1}\n', "is not a journal"),
         ("\nscheme mine\n", "is not a journal"),
         ("{\n}\n", "is not a journal"),

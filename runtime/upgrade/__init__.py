@@ -1,0 +1,1 @@
+"""Migrations that give what an earlier release stored its meaning in today's terms."""

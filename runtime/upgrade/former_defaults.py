@@ -1,0 +1,81 @@
+"""Writes the defaults of format 7 into the scheme of a run that began under them.
+
+Each of these defaults lost data or misled. Its value is still a setting that any scheme
+may state, so an earlier run needs no code of its own once its scheme states it.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from diamond.dsl.diagnostics.wording import join_words
+from diamond.dsl.vocabulary.data import Arrays, Table
+from diamond.dsl.vocabulary.evaluation import Best, Patience, has_direction
+from diamond.dsl.vocabulary.parallelism import Expert, Population
+from diamond.dsl.vocabulary.queries.regime import find_regime
+from diamond.dsl.vocabulary.scheme import Scheme
+
+LAST_FORMAT = 7
+
+
+def _find_former_values(term: object, scheme: Scheme) -> dict[str, Any]:
+    """Returns a term's former defaults, where today's would train otherwise."""
+    is_fp64 = scheme.train.precision == "fp64"
+    match term:
+        case Table() | Arrays() if find_regime(scheme.model).has_gradients:
+            is_scaled = isinstance(term, Table) and term.scale != "none"
+            return {"read_as": "fp32"} if is_scaled or is_fp64 else {}
+        case Expert():
+            return {"capacity": 1.25}
+        case Best() | Patience() | Population() if not has_direction(term.metric):
+            return {"better": "higher"}
+    return {}
+
+
+def state_former_defaults(scheme: Scheme, began_in: int | None) -> Scheme:
+    """Returns a scheme as a run understands it that began in the format `began_in`.
+
+    Example:
+        >>> scheme = Scheme("old", data=Table("t.csv", scale="standard"))
+        >>> [state_former_defaults(scheme, n).data.read_as for n in (7, 8, None)]
+        ['fp32', None, None]
+    """
+    if began_in is None or began_in > LAST_FORMAT:
+        return scheme
+    return _change_settings(scheme, lambda own, former: former if own is None else own)
+
+
+def omit_former_defaults(scheme: Scheme) -> Scheme:
+    """Returns a scheme as format 7 spelled it, which left out its own defaults."""
+    return _change_settings(scheme, lambda own, former: None if own == former else own)
+
+
+def describe_kept(scheme: Scheme) -> str:
+    """Tells which settings `state_former_defaults` adds to a scheme."""
+    strategies = (clause.strategy for clause in scheme.parallelism)
+    settings = dict.fromkeys(
+        f"`{name} = {value}`"
+        for term in (scheme.data, scheme.train.keep, scheme.train.stop, *strategies)
+        for name, value in _find_former_values(term, scheme).items()
+        if getattr(term, name) is None
+    )
+    return f"this run keeps {join_words([*settings], 'and')}, with which it began"
+
+
+def _change_settings(scheme: Scheme, choose: Callable[[Any, Any], Any]) -> Scheme:
+    """Gives each setting with a former default `choose(its value, that default)`."""
+
+    def change(term: Any) -> Any:
+        former = _find_former_values(term, scheme)
+        values = {name: choose(getattr(term, name), x) for name, x in former.items()}
+        return replace(term, **values) if values else term
+
+    train = scheme.train
+    return replace(
+        scheme,
+        data=change(scheme.data),
+        train=replace(train, keep=change(train.keep), stop=change(train.stop)),
+        parallelism=tuple(
+            replace(x, strategy=change(x.strategy)) for x in scheme.parallelism
+        ),
+    )

@@ -1,0 +1,53 @@
+"""A run that began under other defaults keeps them, and a new run does not get them."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from diamond.runtime.base.storage.run_layout import RunDirectory
+from diamond.runtime.core.checkpoints.manifest import read_manifest
+from tests.releases.expected import assert_has, read_lines
+
+RELEASE = "a5aef68bb"
+RUN = "run", "tiny.diamond", "--format=json"
+
+
+@pytest.mark.parametrize(
+    ("feature", "setting"),
+    [
+        ("scaled", "read_as = fp32"),
+        pytest.param("experts", "capacity = 1.25", marks=pytest.mark.slow),
+    ],
+)
+def test_a_run_keeps_its_default(feature, setting, copy_release, call_json):
+    expected = copy_release(f"{RELEASE}/{feature}")
+    [stored] = Path("run/checkpoints").glob("step-*")
+    assert setting in " ".join(read_manifest(stored).meta["scheme"].split())
+    assert_has(call_json(*RUN, "--out=run"), expected["resumed"]["result"])
+    assert_has(read_lines("run/metrics.jsonl"), expected["log"])
+    new = call_json(*RUN, "--out=new")["metrics"]["loss"]
+    assert new != pytest.approx(expected["resumed"]["result"]["metrics"]["loss"], 1e-5)
+
+    # The second start finds no checkpoint of the earlier release.
+    for steps in 6, 8:
+        assert not stored.exists() or steps == 6
+        call_json(*RUN, "--out=run", f"--set=train.steps={steps}")
+    assert setting in " ".join(
+        RunDirectory(Path("run")).peek_at_meta(8)["scheme"].split()
+    )
+
+
+def test_a_run_may_leave_a_former_default(copy_release, call_json):
+    copy_release(f"{RELEASE}/scaled")
+    call_json(*RUN, "--out=run", "--set=data.read_as=fp64", "--change")
+    meta = RunDirectory(Path("run")).peek_at_meta(4)
+    assert "read_as = fp64" in json.dumps(meta["fields"])
+
+
+@pytest.mark.slow
+def test_a_sweep_keeps_its_default(copy_trials, call_json):
+    expected = copy_trials("scaled_sweep", RELEASE)
+    command = "sweep", "tiny.diamond", "--out=sweeps", "--trials=3", "--format=json"
+    assert_has(*call_json(*command), expected["resumed"])
+    assert len([*Path("sweeps").glob("*/journal.jsonl")]) == 1
