@@ -196,11 +196,11 @@ def serve_sites(
     while True:
         try:
             return _serve(
-                scheme,
                 serving,
                 options,
                 progress,
                 accepted,
+                written=scheme,
                 may_change_data=may_change_data,
             )
         except RestartError as error:
@@ -248,12 +248,12 @@ def _choose_serving(scheme: Scheme, options: ServeOptions) -> Serving[Any]:
 
 
 def _serve(
-    written: Scheme,
     serving: Serving[Any],
     options: ServeOptions,
     progress: Progress,
     accepted: AcceptedLosses,
     *,
+    written: Scheme,
     may_change_data: bool,
 ) -> tuple[RunSpec, TrainingResult]:
     """Opens the port, and serves the run until it ends or has to be served anew."""

@@ -54,6 +54,7 @@ from diamond.runtime.extensions.tables.files.columns import (
 from diamond.runtime.extensions.tables.files.digests import hash_file_ends
 from diamond.runtime.extensions.tables.files.formats import InMemoryReader
 from diamond.runtime.extensions.tables.files.reading import Reading, open_table
+from diamond.runtime.extensions.tables.files.slabs import choose_types
 from diamond.runtime.extensions.tables.files.source import (
     RowBlock,
     TableFile,
@@ -221,6 +222,7 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
             config, column_names, party, shared
         )
         block = files[party].join(columns, order, shared)
+        [block] = choose_types([block], config, None, options.precision)
         layout = choose_columns([block], party_config, options.loss)
         _check_size(len(order), layout.numeric_width)
         split, stats = scan_rows([block], party_config, layout)

@@ -85,7 +85,10 @@ def at_coordinator(scheme, root, watcher):
     gathered = {protocol.SUMMARY: [summary] * 2}
     with open_run(root / "run", scheme.name):
         (root / "run" / "sites").mkdir()
-        Record(scheme=emit_scheme(scheme), gathered=gathered).write(root / "run")
+        record = Record(
+            scheme=emit_scheme(scheme), gathered=gathered, format=serve.FORMAT_VERSION
+        )
+        record.write(root / "run")
     options = serve.ServeOptions(root=root, run_dir=root / "run", listen="127.0.0.1:1")
     serve.serve_sites(scheme, options, watcher)
 

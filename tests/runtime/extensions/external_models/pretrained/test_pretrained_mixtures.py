@@ -247,7 +247,7 @@ def test_refusals(tmp_path, changed, mesh, message):
 def test_a_capacity_warns_that_it_drops_tokens(tmp_path):
     write_config(tmp_path)
     with pytest.warns(UserWarning, match="`capacity = 1.25` drops the tokens"):
-        load(tmp_path, "parallelism { expert over a }")
+        load(tmp_path, "parallelism { expert(capacity = 1.25) over a }")
 
 
 def test_an_adapter_names_experts_and_routers_as_peft_can_convert_them(tmp_path):
