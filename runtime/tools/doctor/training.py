@@ -112,7 +112,11 @@ CASES = {
     "tensor": Case(_GPT % 1, _INNER + "{ tensor over part }"),
     "sequence": Case(_GPT % 1, _INNER + "{ sequence over part }"),
     "pipeline": Case(_GPT % "$k", _INNER + "{ pipeline(microbatches = 2) over part }"),
-    "expert": Case(_GPT % 1, _INNER + "{ expert(experts = $k, top_k = $k) over part }"),
+    # With a capacity, the tokens travel in an all-to-all, which no other case sends.
+    "expert": Case(
+        _GPT % 1,
+        _INNER + "{ expert(experts = $k, top_k = $k, capacity = 1) over part }",
+    ),
     "features": Case(_MLP, _INNER + "{ features over part }"),
     "rows": Case(
         "data text { batch = $batch; context = 8 }", _INNER + "{ rows over part }"

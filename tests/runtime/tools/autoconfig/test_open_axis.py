@@ -10,6 +10,7 @@ from diamond.compiler.cost.machine import look_up_machine
 from diamond.dsl import holes
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_source
+from diamond.dsl.vocabulary import Expert
 from diamond.runtime.tools.autoconfig import (
     bounds,
     decisions,
@@ -106,8 +107,8 @@ def test_open_settings_of_a_pipeline_take_one_trace_if_the_guess_wins():
 
 
 def test_expert_is_tried_only_for_a_mixture():
-    assert decisions.EXPERT in list_options(write("layers = 3; experts = 6"))[SITE]
-    assert decisions.EXPERT not in list_options(write())[SITE]
+    assert "expert" in list_options(write("layers = 3; experts = 6"))[SITE]
+    assert "expert" not in list_options(write())[SITE]
 
 
 def test_what_the_engine_refuses_is_not_traced():
@@ -200,11 +201,10 @@ def test_bounds_lie_below_what_a_trace_finds_and_rule_out_losers():
     assert "not fit" in bounds.rule_out(pricer, {SITE: "replicas"}, "site", known, pace)
 
 
-def test_expert_is_never_chosen_in_silence(monkeypatch):
+def test_a_chosen_expert_drops_no_token(monkeypatch):
     monkeypatch.setattr(decisions, "STRATEGIES", ("zero(stage = 3)",))
-    _, best, said = plan(write("layers = 1; experts = 8", batch=2, sites=2))
-    assert best.values[SITE] == decisions.EXPERT
-    assert "drops the tokens" in said
+    _, best, _ = plan(write("layers = 1; experts = 8", batch=2, sites=2))
+    assert [clause.strategy for clause in best.scheme.parallelism] == [Expert()]
 
 
 @pytest.mark.parametrize(
