@@ -218,8 +218,9 @@ class SiteGateway:
                 connection = self.connections.pop(number, SiteConnection(number, site))
             self._questions.withdraw(connection)
             # A site that has missed its Bye dials again, and has to find this end
-            # there.
-            if connection.is_dismissed and content == CLOSED:
+            # there. One that was told to stay gets no Bye, and may end in any way.
+            has_stayed = self.text_relay and self.text_relay.is_staying(connection)
+            if connection.is_dismissed and (content == CLOSED or has_stayed):
                 self.record.served = sorted({*self.record.served, site})
                 self.save_record()
             # A site that reports a failure may hang up before the server drops it. The

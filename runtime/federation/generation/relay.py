@@ -259,6 +259,11 @@ class TextRelay:
             self._note("the sites stay to answer `diamondc sample`, until Ctrl-C")
         return True
 
+    def is_staying(self, connection: SiteConnection) -> bool:
+        """Returns whether a site has all that it needs, and only stays to answer."""
+        site = self._find_site(connection)
+        return site is not None and site.is_staying
+
     def dismiss_sites(self) -> list[int]:
         """Lets the sites go that have stayed, and returns them."""
         self.fail("`diamondc serve` is ending")

@@ -6,16 +6,21 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.site_grid import SiteGrid
 from diamond.runtime.failures import RunError
 from diamond.runtime.federation.coordinator import handover
 from diamond.runtime.federation.coordinator.stages import final_model
 from diamond.runtime.federation.copies import packing
 from diamond.runtime.federation.copies import protocol as wire
+from diamond.runtime.federation.generation.protocol import OfferDecoding
+from diamond.runtime.federation.generation.relay import TextRelay
 from diamond.runtime.federation.messages import protocol
+from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.record import Record
 from tests.helpers.checkpoint_ids import parse_ids
+from tests.helpers.gateways import make_gateway
 from tests.helpers.scripted_gateway import ScriptedGateway
 from tests.runtime.federation.test_handover import KEYS
 
@@ -244,3 +249,25 @@ def test_nothing_is_fetched_without_room_for_it(stages, gateway):
     with pytest.raises(RunError, match="make room"):
         stages.collect("ok ok ok ok")
     assert not gateway.sent
+
+
+@pytest.mark.parametrize("stays", [True, False])
+def test_a_site_that_stays_has_the_model_however_it_ends(stays, tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{TextRelay.__module__}.open_stage_decoder", mock.Mock())
+    (tmp_path / "sites").mkdir()
+    gateway = make_gateway(Scheme("a"), tmp_path, 2)
+    connection = gateway.connections[0] = SiteConnection(0, 1, saved=[])
+    relay = gateway.text_relay = TextRelay(
+        make_pipeline(),
+        server=gateway.server,
+        record=gateway.record,
+        stays=stays,
+        patience=math.inf,
+        label=str,
+        note=print,
+    )
+    relay.receive(connection, OfferDecoding())
+    gateway.dismiss(connection)
+    gateway.server.receive.return_value = 0, 1, "was silent"
+    gateway.receive(0)
+    assert gateway.record.served == [1] * stays
