@@ -54,8 +54,17 @@ def choose_base(run: TrainedRun, note: LogFn) -> TrainedRun:
     Raises:
         UnequalBaseError: If the pretrained files have changed.
         DataError: If they are missing or corrupt.
+        SetupError: If the published model has no originals that fit the adapters.
     """
-    if not has_quantized_base(run) or find_obstacle(run):
+    if not has_quantized_base(run):
+        return run
+    if obstacle := _find_download_obstacle(run):
+        raise SetupError(
+            f"`{run.scheme.name}` has no original weights to merge into, since "
+            f"{obstacle}: export with `--adapter`, or pass `--merge-into rounded` for "
+            "a model that you keep in floats, since quantizing it can erase the tuning"
+        )
+    if find_obstacle(run):  # The run's own values are all that is known of its base.
         return run
     try:
         return restore_original_base(run, note)
@@ -133,15 +142,21 @@ def _open_plain_file(run: TrainedRun, names: Collection[str], note: LogFn) -> We
 
 def find_obstacle(run: TrainedRun) -> str | None:
     """Returns a clause that says why a run has no original weights, if it has none."""
-    config, pretrained = _find_config(run), run.scheme.train.pretrained
-    if pretrained and get_folder(run.scheme.model):
-        return "`pretrained` has replaced those of its import"
-    if config is None and not pretrained:
+    if obstacle := _find_download_obstacle(run):
+        return obstacle
+    if _find_config(run) is None and not run.scheme.train.pretrained:
         return "it has started neither from a download nor from `pretrained`"
-    if config and config.get(QUANTIZATION):
-        return "its download is quantized already"
     if read_pin(run.directory).keys().isdisjoint(run.narrow):
         return "it has not recorded their digests"
+    return None
+
+
+def _find_download_obstacle(run: TrainedRun) -> str | None:
+    """Works like `find_obstacle`, for the reasons that lie in a download."""
+    if run.scheme.train.pretrained and get_folder(run.scheme.model):
+        return "`pretrained` has replaced those of its import"
+    if (_find_config(run) or {}).get(QUANTIZATION):
+        return "its download is quantized already"
     return None
 
 

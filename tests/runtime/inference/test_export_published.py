@@ -162,6 +162,18 @@ def test_a_quantized_download_has_no_original_weights(tune):
         restore_original_base(run, print)
 
 
+@pytest.mark.parametrize(
+    ("quantized", "train"), [("text.fc.weight", ""), (None, 'pretrained = "own"')]
+)
+def test_a_merge_into_rounded_weights_has_to_be_asked_for(tune, quantized, train):
+    run = tune(quantized, train=train, lora=", base = fp8")
+    with pytest.raises(SetupError, match=r"`--adapter`.*`--merge-into rounded`"):
+        write(run)
+    assert not (run.directory.parent / "tuned").exists()
+    merged = read_tensors(write(run, merge_into="rounded"))["text.fc.weight"]
+    np.testing.assert_allclose(merged, run.tensors["fc.weight"] + 2 * B @ A, 1e-6)
+
+
 def test_gguf_is_left_to_the_converter(tune):
     command = "convert_lora_to_gguf.py adapter --base base/download --outfile '.*a b"
     with pytest.raises(SetupError, match=command):

@@ -293,7 +293,7 @@ def test_nothing_is_rounded_in_silence(tmp_path, lora, download, rounded) -> Non
 def test_a_run_exports_the_stored_values_where_it_has_no_adapters(tmp_path) -> None:
     scheme, _ = load_scheme(tmp_path, 'adapt = lora(targets = ["o_proj"])')
     diamond.run(scheme, tmp_path / "run", tmp_path)
-    diamond.export(tmp_path / "run", tmp_path / "out")
+    diamond.export(tmp_path / "run", tmp_path / "out", merge_into="rounded")
     assert "quantization" not in (tmp_path / "out/config.json").read_text()
     expected = read_weights(tmp_path / "base")[UP][()]
     np.testing.assert_array_equal(read_tensors(tmp_path / "out")[UP], expected)

@@ -111,7 +111,7 @@ def test_a_family_is_tuned_in_two_stages_and_exported(name, tmp_path):
     process = launch(scheme_in(tmp_path, text), run, "--engine", "actors")
     _, errors = process.communicate()
     assert process.returncode == 0, errors
-    check_export(name, tmp_path, run)
+    check_export(name, tmp_path, run, merge_into="rounded")
     expected = pytest.approx(read_held_out_loss(run), abs=1e-4)
     assert compute_adapted_loss(name, tmp_path, run) == expected
 
