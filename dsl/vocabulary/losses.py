@@ -92,3 +92,8 @@ def has_numeric_targets(loss: Loss) -> bool:
         (True, False)
     """
     return isinstance(loss, BinaryCrossEntropy | MeanSquaredError | Huber)
+
+
+def may_have_classes(loss: Loss) -> bool:
+    """Returns whether the targets of a loss can be classes."""
+    return isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss)

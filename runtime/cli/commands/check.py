@@ -213,6 +213,7 @@ def _check_file(
         from diamond.dsl.check.pretrained_files import check_pretrained_files
         from diamond.dsl.check.stacked_groups import check_transformer_groups
         from diamond.dsl.syntax.source_file import read_source
+        from diamond.runtime.extensions.privacy.known_values import check_known
 
     try:
         source = read_source(file)
@@ -239,6 +240,7 @@ def _check_file(
         warnings += tuple(map(source_map.locate, missing))
     warnings += tuple(map(source_map.locate, check_transformer_groups(scheme)))
     warnings += tuple(map(source_map.locate, check_inherited_paths(scheme, source_map)))
+    warnings += tuple(map(source_map.locate, check_known(scheme)))
     settings = "file", "files", "sources"
     has_data_file = any(getattr(scheme.data, name, "") for name in settings)
     return _Report(source, warnings + violations, has_data_file=has_data_file)

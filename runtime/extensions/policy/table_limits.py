@@ -38,7 +38,6 @@ from diamond.runtime.extensions.tables.files.source import RowBlock, find_table_
 from diamond.runtime.extensions.tables.open import ScannedTable, scan_table
 from diamond.runtime.extensions.tables.rows.conditions import mark_gaps, mark_values
 from diamond.runtime.extensions.tables.rows.folds import OTHER, fold_column, is_folded
-from diamond.runtime.extensions.tables.rows.known import find_known
 from diamond.runtime.extensions.tables.rows.layout import (
     list_roles,
     list_unfitted,
@@ -48,6 +47,7 @@ from diamond.runtime.extensions.tables.rows.stats import (
     make_held_out_mask,
     read_weights,
 )
+from diamond.runtime.extensions.tables.wildcards import find_known
 from diamond.runtime.failures import DataError
 
 

@@ -7,7 +7,8 @@ decides what the step is given, and makes sure that no more steps are taken than
 noise was calibrated for. A run passes through it in this order:
 
 1. `fingerprints.py` merges the data's digests, so that none identifies a file or row.
-   `rare_values.py` refuses a new run whose names or sizes would show a single row.
+   `rare_values.py` refuses a new run whose names or sizes would show a single row,
+   and `known_values.py` says which columns a table must list for that.
 2. `method.py` gives the step the shapes of a padded sample, and hides its loss.
 3. `budget.py` books the run's epsilon and delta in the files of `ledger.py`, together
    with the words of `promise.py`, which tell the user what is protected.

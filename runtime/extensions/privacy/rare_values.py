@@ -10,15 +10,19 @@ The errors name no value, since a log may keep them.
 from collections.abc import Callable
 from pathlib import Path
 
-from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary import Among, Scheme, Table
+from diamond.dsl.vocabulary import Scheme, Table
+from diamond.dsl.vocabulary.losses import may_have_classes
 from diamond.dsl.vocabulary.models import Clicks
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.runtime.base.storage.run_layout import PRIVACY_FILE
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import Dataset
 from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.extensions.privacy.known_values import (
+    advise_on_known,
+    describe_exposure,
+    list_unlisted,
+)
 from diamond.runtime.extensions.privacy.ledger import read_ledger
 from diamond.runtime.failures import DataError
 
@@ -53,27 +57,15 @@ def _check_known(
     scheme: Scheme, table: Table, open_data: Callable[[], Dataset]
 ) -> None:
     """Raises unless `known` lists the values of all categories and classes."""
-    # These modules need PyArrow, which a run without a table may lack.
-    from diamond.runtime.extensions.tables.rows.known import find_known
-    from diamond.runtime.extensions.tables.rows.layout import may_have_classes
-
-    # A model that hashes its categories keeps no list of their values.
-    columns = [] if isinstance(scheme.model, Clicks) else [*table.categories]
-    if any("*" in pattern for pattern in columns):
-        columns = [*open_data().fingerprint.preprocessing["layout"].categories]
+    categories = table.categories
+    is_hashed = isinstance(scheme.model, Clicks)
+    if not is_hashed and any("*" in pattern for pattern in categories):
+        categories = open_data().fingerprint.preprocessing["layout"].categories
     loss = scheme.train.loss
     has_classes = may_have_classes(loss)
     if isinstance(loss, PluginLoss):  # The reader has guessed it from the targets.
         has_classes = open_data().num_classes is not None
-    if has_classes and table.target:
-        columns.append(table.target)
-    if lacking := [x for x in columns if not find_known(table, x, Among)]:
-        terms = (
-            format_term(Among(x, ("...",))).replace('"..."', "...") for x in lacking
-        )
-        names = join_words(lacking, "and")
+    if unlisted := list_unlisted(scheme, table, categories, has_classes=has_classes):
         raise DataError(
-            f"the run would show which values of {names} occur, even in a single row, "
-            "which `privacy` cannot hide: list those that you expect without looking "
-            f"at the rows, by adding `known = [{', '.join(terms)}]` to the table"
+            f"the run {describe_exposure(unlisted)}: {advise_on_known(unlisted)}"
         )

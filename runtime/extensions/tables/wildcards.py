@@ -6,6 +6,8 @@ The module does not import pyarrow, so code that has no table to read can use it
 import re
 from collections.abc import Collection, Iterable
 
+from diamond.dsl.vocabulary import Among, Table, Within
+
 
 def select_columns(patterns: Iterable[str], names: Collection[str]) -> list[str]:
     """Returns the names that match any pattern, in the order of the patterns.
@@ -22,3 +24,9 @@ def select_columns(patterns: Iterable[str], names: Collection[str]) -> list[str]
                 break
         matches += matching
     return list(dict.fromkeys(matches))
+
+
+def find_known[T: (Within, Among)](config: Table, name: str, kind: type[T]) -> T | None:
+    """Returns the range or the list of values that the scheme states for a column."""
+    terms = (each for each in config.known if isinstance(each, kind))
+    return next((x for x in terms if select_columns([x.column], [name])), None)

@@ -20,6 +20,7 @@ from diamond.dsl.diagnostics.wording import did_you_mean, shorten
 from diamond.dsl.vocabulary.base.arguments import is_listed
 from diamond.dsl.vocabulary.cohort import Within
 from diamond.dsl.vocabulary.data import Table
+from diamond.dsl.vocabulary.losses import may_have_classes
 from diamond.dsl.vocabulary.queries.roles import find_follow_up, has_event_words
 from diamond.runtime.core.data.dataset import fold_name
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
@@ -51,11 +52,7 @@ from diamond.runtime.extensions.tables.files.source import (
     open_blocks,
     replace_files,
 )
-from diamond.runtime.extensions.tables.rows.layout import (
-    is_unnamed,
-    list_roles,
-    may_have_classes,
-)
+from diamond.runtime.extensions.tables.rows.layout import is_unnamed, list_roles
 from diamond.runtime.extensions.tables.wildcards import select_columns
 from diamond.runtime.failures import DataError
 

@@ -34,14 +34,11 @@ from diamond.runtime.extensions.tables.files.columns import (
 )
 from diamond.runtime.extensions.tables.files.source import HIVE_NULL, RowBlock
 from diamond.runtime.extensions.tables.rows.folds import fold_column
-from diamond.runtime.extensions.tables.rows.known import (
-    find_known,
-    list_bounds,
-    respell_column,
-)
+from diamond.runtime.extensions.tables.rows.known import list_bounds, respell_column
 from diamond.runtime.extensions.tables.rows.layout import read_features
 from diamond.runtime.extensions.tables.rows.text_column import TextColumn
 from diamond.runtime.extensions.tables.scans import ColumnLayout, TableStats
+from diamond.runtime.extensions.tables.wildcards import find_known
 from diamond.runtime.failures import DataError
 
 # Categories become one-hot columns for this many rows at a time. The intermediate

@@ -27,14 +27,8 @@ from diamond.runtime.extensions.tables.rows.folds import OTHER
 from diamond.runtime.extensions.tables.rows.layout import read_features
 from diamond.runtime.extensions.tables.scans import ColumnLayout, TableStats
 from diamond.runtime.extensions.tables.values import normalize_value, select_names
-from diamond.runtime.extensions.tables.wildcards import select_columns
+from diamond.runtime.extensions.tables.wildcards import find_known, select_columns
 from diamond.runtime.failures import DataError
-
-
-def find_known[T: (Within, Among)](config: Table, name: str, kind: type[T]) -> T | None:
-    """Returns the range or the list of values that the scheme states for a column."""
-    terms = (each for each in config.known if isinstance(each, kind))
-    return next((x for x in terms if select_columns([x.column], [name])), None)
 
 
 def _spell_values(term: Among) -> list[str]:

@@ -13,7 +13,10 @@ import pyarrow as pa
 
 from diamond.dsl.vocabulary.base.arguments import is_listed
 from diamond.dsl.vocabulary.data import Table
-from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, Loss, has_numeric_targets
+from diamond.dsl.vocabulary.losses import (
+    Loss,
+    may_have_classes,
+)
 from diamond.dsl.vocabulary.partition import ByColumn
 from diamond.dsl.vocabulary.plugins import PluginLoss
 from diamond.dsl.vocabulary.sums import get_description
@@ -91,11 +94,6 @@ def list_unfitted(layout: ColumnLayout, model: object) -> list[str]:
     """Returns the input columns that are only described, and so may lack values."""
     names = *layout.numbers, *layout.categories
     return select_columns(get_description(model).unfitted, names)
-
-
-def may_have_classes(loss: Loss) -> bool:
-    """Returns whether the targets of a loss can be classes."""
-    return isinstance(loss, BinaryCrossEntropy) or not has_numeric_targets(loss)
 
 
 def choose_columns(

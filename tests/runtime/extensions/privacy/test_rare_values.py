@@ -2,11 +2,13 @@
 
 import numpy as np
 import pytest
+from click.testing import CliRunner
 from PIL import Image
 
 import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.methods import check_private_start
+from diamond.runtime.cli.commands.check import check as check_command
 from diamond.runtime.extensions.privacy.ledger import Booking, edit_ledger
 from diamond.runtime.failures import DataError
 from tests.helpers.private import open_private, write_private
@@ -45,6 +47,22 @@ def test_a_table_is_refused_with_the_known_to_write(tmp_path, settings, lacking)
     assert f"`known = [{terms}]`" in str(refusal.value).replace('"', "")
     assert "kuru" not in str(refusal.value)
     assert not (tmp_path / "run").exists()
+
+
+@pytest.mark.parametrize(
+    ("settings", "lacking"),
+    [
+        ("categories = [ward]", "`ward` and `ill`"),
+        (f'categories = ["w*"]; known = [{WARD}]', "`ill`"),
+        (f"categories = [ward]; known = [{WARD}, {ILL}]", None),
+    ],
+)
+def test_check_tells_of_the_refusal_beforehand(tmp_path, settings, lacking):
+    (file := tmp_path / "a.diamond").write_text(write_table(tmp_path, settings))
+    result = CliRunner().invoke(check_command, [str(file)])
+    assert result.exit_code == 0
+    assert ("warning[D210]" in result.output) == bool(lacking)
+    assert (f"which values of {lacking} occur" in result.output) == bool(lacking)
 
 
 def test_only_what_has_a_list_of_values_must_be_known(tmp_path):
