@@ -7,10 +7,15 @@ only for a run that uses them.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from diamond.dsl import plugins
+from diamond.dsl.legality.exchanges.policy import (
+    find_snapshot_period,
+    may_take_snapshot,
+)
 from diamond.dsl.vocabulary import Policy, Scheme, Transformer
 from diamond.dsl.vocabulary.external_models.imported import Imported
 from diamond.dsl.vocabulary.queries.roles import find_inter_site_axis
@@ -23,6 +28,7 @@ from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.tasks.targets import are_tokens
+from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.core.training.session import GRADIENTS, Method, Session
 
 
@@ -68,13 +74,18 @@ def name_user_sums(scheme: Scheme, algorithm: Any) -> Scheme:
     return replace(scheme, model=entry.term())
 
 
-def may_save_unasked(scheme: Scheme, has_policy: bool) -> bool:
-    """Returns whether a run may save at steps that its scheme does not declare.
+def limit_timed_saves(
+    schedule: TrainingSchedule, scheme: Scheme, has_policy: bool
+) -> TrainingSchedule:
+    """Has a run under a policy save by the clock only at the end of a round.
 
-    A checkpoint shows a site's parameters to the others, and the checks of a policy
-    cover only the declared ones. `has_policy` says whether any process has a policy.
+    A checkpoint shows a site's parameters to the others, and between two exchanges
+    those tell of fewer steps than the policy may demand. `has_policy` says whether any
+    process has a policy.
     """
-    return not (has_policy and find_inter_site_axis(scheme))
+    if not (has_policy and (axis := find_inter_site_axis(scheme))):
+        return schedule
+    return replace(schedule, may_save=partial(may_take_snapshot, scheme, axis))
 
 
 def choose_default_checkpoint(
@@ -87,14 +98,16 @@ def choose_default_checkpoint(
     """
     if scheme.train.privacy is None or scheme.train.checkpoint is not None:
         return None
-    if not may_save_unasked(scheme, has_policy):
+    axis = find_inter_site_axis(scheme) if has_policy else None
+    if (period := find_snapshot_period(scheme, axis) if axis else 1) is None:
         return None
     from diamond.runtime.extensions.privacy.ledger import read_ledger
     from diamond.runtime.extensions.privacy.spare_steps import choose_checkpoint
 
     booking = next(iter(read_ledger(run.path / PRIVACY_FILE).runs.values()), None)
     saved_step = max(run.list_saved_steps(), default=0)
-    return choose_checkpoint(scheme.train.steps, booking, saved_step)
+    interval = choose_checkpoint(scheme.train.steps, booking, saved_step)
+    return interval and max(interval // period, 1) * period
 
 
 def check_private_start(

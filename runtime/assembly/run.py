@@ -25,7 +25,7 @@ from diamond.runtime.assembly.disclosures import list_disclosures
 from diamond.runtime.assembly.methods import (
     check_private_start,
     choose_default_checkpoint,
-    may_save_unasked,
+    limit_timed_saves,
     open_batches,
 )
 from diamond.runtime.assembly.overview import has_virtual_devices
@@ -152,9 +152,7 @@ def run_session(
         shows_start = not wishes[0][0] and not any(limited for _, limited in wishes)
     # All processes evaluate and save together, so one site's policy holds for them all.
     has_policy = any(peers.all_gather(bool(policies)))
-    schedule = make_schedule(scheme.train)
-    if not may_save_unasked(scheme, has_policy):
-        schedule = replace(schedule, save_seconds=None)
+    schedule = limit_timed_saves(make_schedule(scheme.train), scheme, has_policy)
     schedule = replace(
         schedule,
         limits=limits,

@@ -67,7 +67,7 @@ def _check_stretch(
             setting="every",
         )
     if setting := _find_spacing_setting(policy):
-        longest = list_periods(stretch.consistency.term)[-1]
+        longest = _get_longest(stretch)
         yield from _check_snapshots(setting, stretch, longest, scheme.train)
     for setting, amount, required in _iter_shortfalls(
         scheme, policy, num_steps, num_sites
@@ -243,6 +243,34 @@ def _count_evaluated_steps(train: Train, stretch: Stretch, step: int) -> int:
         decay = min(train.average.decay, (1 + step) / (10 + step))
         gaps.append(round(1 / (1 - decay)))
     return min(gap for gap in gaps if gap)
+
+
+def may_take_snapshot(scheme: Scheme, axis: Axis, step: int) -> bool:
+    """Returns whether every policy lets the sites along `axis` save after `step`.
+
+    That is so at the end of a round, where a declared checkpoint has to lie too.
+    """
+    for stretch in iter_stretches(scheme, *CLAUSES):
+        is_current = stretch.start < step <= (stretch.stop or step)
+        if stretch.axis == axis.name and is_current:
+            return (step - stretch.consistency.start) % _get_longest(stretch) == 0
+    return True
+
+
+def find_snapshot_period(scheme: Scheme, axis: Axis) -> int | None:
+    """Returns the least `checkpoint` that every policy allows, if there is one."""
+    period = 1
+    for stretch in iter_stretches(scheme, *CLAUSES):
+        if stretch.axis == axis.name:
+            if stretch.consistency.start % _get_longest(stretch):
+                return None
+            period = math.lcm(period, _get_longest(stretch))
+    return period
+
+
+def _get_longest(stretch: Stretch) -> int:
+    """Returns the longest period of a stretch's rule, which the others divide."""
+    return list_periods(stretch.consistency.term)[-1]
 
 
 def _check_snapshots(

@@ -293,7 +293,10 @@ class _Loop:
                             final_evaluation = evaluation
                             break
                     steps_taken = step + self.restorer.skipped.num_discarded_steps
-                    is_timed = self.save_clock.is_due(steps_taken)
+                    may_save = self.schedule.may_save
+                    is_timed = self.save_clock.is_due(
+                        steps_taken, may_save=may_save is None or may_save(step)
+                    )
                     if (due.saves or is_timed) and step < end:
                         self._save(state)
                     self._stop_if_requested(state, prefetcher.error)

@@ -52,6 +52,7 @@ class TrainingSchedule:
         rate_at: Maps a zero-based step to its learning rate, if that is known.
         archive_every: Steps between checkpoints that are kept for good, or None.
         branch_from: A checkpoint of another run, from which a new run starts, or None.
+        may_save: Says after which steps the clock may order a save. None allows all.
     """
 
     total_steps: int
@@ -75,6 +76,7 @@ class TrainingSchedule:
     rate_at: Callable[[int], float] | None = None
     archive_every: int | None = None
     branch_from: Path | None = None
+    may_save: Callable[[int], bool] | None = None
 
     def reserve_bytes(self, step: int) -> str | None:
         """Reserves quota to continue after `step`, or returns why the run must stop."""

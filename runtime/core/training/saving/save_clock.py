@@ -30,17 +30,22 @@ class SaveClock(contextlib.ExitStack):
         self._seconds, self._peers = seconds or math.inf, peers
         self._due_at = time.monotonic() + self._seconds
         self._consensus = self.enter_context(peers.open_stop_consensus(step))
+        self._is_agreed = False
 
-    def is_due(self, step: int) -> bool:
+    def is_due(self, step: int, *, may_save: bool = True) -> bool:
         """Returns whether all processes save now. Must be called after every step.
 
         `step` counts all steps that were taken, even those that a rollback has undone.
+        A save that is agreed on waits for a step with `may_save`.
         """
-        wish = 0 if time.monotonic() >= self._due_at else None
-        if self._consensus.decide_stop(step, wish) is None:
+        if not self._is_agreed:
+            wish = 0 if time.monotonic() >= self._due_at else None
+            self._is_agreed = self._consensus.decide_stop(step, wish) is not None
+        if not (self._is_agreed and may_save):
             return False
         self.close()  # A consensus decides only once.
         self._consensus = self.enter_context(self._peers.open_stop_consensus(step))
+        self._is_agreed = False
         return True
 
     @contextlib.contextmanager

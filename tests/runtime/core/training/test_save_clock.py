@@ -5,8 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
+import diamond
+from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Train
 from diamond.runtime.base.processes.peers import CoordinatedPeers
+from diamond.runtime.core.training import schedule
 from diamond.runtime.core.training.saving import save_clock
 from diamond.runtime.core.training.saving.run_store import RunStore
 from diamond.runtime.core.training.saving.save_clock import SaveClock
@@ -48,6 +51,34 @@ def test_steps_of_a_minute(
     run(tmp_path, make_schedule(Train(steps=35, checkpoint=checkpoint)), Slow())
     assert saved == expected
     assert params_of(tmp_path, 35).tobytes() == final_params(35).tobytes()
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        ("local(every = 4)", [4, 8, 12]),
+        ("local(every = 3) for 3 steps, then local(every = 9)", [3, 12]),
+    ],
+)
+def test_sites_under_a_policy_save_at_the_end_of_a_round(
+    tmp_path, monkeypatch, rule, expected
+):
+    def note_save(store, state, **fields):
+        saved.append(int(state.step))
+        save(store, state, **fields)
+
+    save, saved = RunStore.save, []
+    monkeypatch.setattr(RunStore, "save", note_save)
+    # The time is always up.
+    monkeypatch.setattr(save_clock, "TRAINING_PER_SAVE", 0)
+    monkeypatch.setattr(schedule, "DEFAULT_SAVE_SECONDS", 1e-12)
+    scheme, _ = load_text(
+        "model mlp { width = 8; layers = 1 }\ndata digits { batch = 16 }\n"
+        "train { steps = 12 }\nmesh { site = 2 }\npolicy { every = 3 }\n"
+        f"replicas over site {{ consistency = {rule} }}"
+    )
+    diamond.run(scheme, tmp_path, progress=False)
+    assert saved == expected
 
 
 def test_processes_with_other_clocks_save_after_the_same_steps():

@@ -424,7 +424,7 @@ def test_a_run_without_checkpoint_survives_a_crash(
     [
         ("steps = 200", 1, True, 6),
         ("steps = 200", 2, False, 6),
-        ("steps = 200", 2, True, None),
+        ("steps = 200", 2, True, 6),
         ("steps = 140", 1, False, 3),
         ("steps = 6", 1, False, 1),
         ("steps = 5", 1, False, None),
@@ -438,6 +438,20 @@ def test_the_default_checkpoint_yields_to_scheme_and_policy(
     scheme, _ = load_text(write_private(layout, train=train))
     run = RunDirectory(tmp_path)
     assert choose_default_checkpoint(scheme, has_policy, run) == expected
+
+
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        ("local(every = 4)", 4),
+        ("local(every = 10)", 10),
+        ("local(every = 2) for 2 steps, then local(every = 4)", None),
+    ],
+)
+def test_under_a_policy_the_default_checkpoint_ends_a_round(rule, expected, tmp_path):
+    layout = f"mesh {{ site = 2 }}\nreplicas over site {{ consistency = {rule} }}"
+    scheme, _ = load_text(write_private(layout, train="steps = 200"))
+    assert choose_default_checkpoint(scheme, True, RunDirectory(tmp_path)) == expected
 
 
 @pytest.mark.parametrize(("num_drawn", "expected"), [(94, 94), (184, 4), (194, 1)])
