@@ -145,7 +145,13 @@ def _build_hardware(scheme: Scheme, with_defaults: bool) -> Iterator[tree.Statem
             if x.name.text != "shared" or link.shared
         )
         yield tree.LinkSetting(tree.Name(link.axis), values)
-    settings = Hardware(scheme.interruptions, scheme.device, scheme.price, scheme.spot)
+    settings = Hardware(
+        scheme.interruptions,
+        scheme.device,
+        scheme.price,
+        scheme.spot,
+        scheme.trusted_network,
+    )
     yield from build_settings(settings)
 
 

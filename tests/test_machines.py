@@ -75,6 +75,18 @@ def test_two_machines_survive_a_kill_with_the_losses_of_one_process(tmp_path):
 
 
 @pytest.mark.slow
+def test_parties_need_a_trusted_network(tmp_path):
+    layout = "mesh { party = 2 }\nparallelism { features over party }"
+    scheme = scheme_in(tmp_path, TINY[: TINY.index("mesh")] + layout)
+    trust = "--set", "hardware.trusted_network=true"
+    with links.opened(hosts=2) as network:
+        with training_on(network.hosts, scheme, tmp_path / "run") as processes:
+            assert all("trusted_network" in x for x in finish(processes, codes=[2]))
+        with training_on(network.hosts, scheme, tmp_path / "run", *trust) as processes:
+            finish(processes)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("num_hosts", [2, 4])
 @pytest.mark.parametrize("example", ["two_sites", "zero", "pipeline"])
 def test_examples_survive_a_kill(tmp_path, example, num_hosts):

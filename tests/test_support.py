@@ -252,7 +252,7 @@ SETUP_ERRORS = "INTERLEAVED", "CLIPPED_CORRECTION"
 # unless every runner trains it as it is.
 WEIGHED = {
     Scheme: "name model data train mesh hardware parallelism replicas distill shards "
-    "policy interruptions device price spot vary",
+    "policy interruptions device price spot vary trusted_network",
     Train: "optimizer loss steps seed precision clip accumulate remat statistics "
     "average non_finite metrics pretrained adapt evaluate checkpoint keep stop "
     "tolerance offload privacy groups skip_spikes archive products",

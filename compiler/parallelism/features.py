@@ -20,8 +20,9 @@ Special cases: the result equals single-device training. Without hidden layers, 
 a linear model whose features are distributed among several parties.
 
 Pitfalls: every device sees the targets. This is vertical federated learning without its
-privacy mechanisms: sums are sent in the clear and, combined with the targets, leak
-information about the other parties' columns.
+privacy mechanisms: the sums, combined with the targets, leak information about the
+other parties' columns. Nor are they encrypted, so parties on several hosts need
+`trusted_network = true` in `hardware`.
 
 References: Q. Yang et al., "Federated machine learning: concept and applications",
 arXiv 1902.04885, 2019.

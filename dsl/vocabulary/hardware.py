@@ -304,3 +304,9 @@ class Hardware(Term):
         default=None,
         unit="price",
     )
+    trusted_network: bool | None = arg(
+        "nobody else can read or reach the network between the processes, whose "
+        "traffic is not encrypted; several hosts need this for `features`, "
+        "`partition = files`, `privacy` or a policy",
+        default=None,
+    )

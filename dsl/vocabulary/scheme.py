@@ -188,6 +188,8 @@ class Scheme:
         price: What one device costs an hour, if known.
         spot: The same on hosts that suffer `interruptions`, if known.
         vary: The settings that a sweep or a population may change.
+        trusted_network: Whether confidential data may cross the network between the
+            processes without encryption, if the scheme says so.
 
     Raises:
         ValueError: If `name` is not a valid identifier.
@@ -215,6 +217,7 @@ class Scheme:
     price: Price | None = None
     spot: Price | None = None
     vary: tuple[Range | Choice, ...] = ()
+    trusted_network: bool | None = None
 
     def __post_init__(self) -> None:
         violation = find_name_violation(self.name)

@@ -25,8 +25,13 @@ from diamond.runtime.actors.result import IslandCounts, collect_result
 from diamond.runtime.actors.roles import make_coordinator, open_job
 from diamond.runtime.actors.stages.job import StageJob, describe_stages
 from diamond.runtime.actors.transports.interface import Transport
+from diamond.runtime.assembly.network_trust import check_trust
 from diamond.runtime.assembly.overview import describe_actors
-from diamond.runtime.assembly.preflight import check_new_codecs, check_sites, preflight
+from diamond.runtime.assembly.preflight import (
+    check_new_codecs,
+    check_sites,
+    preflight,
+)
 from diamond.runtime.assembly.pretrained import pin_pretrained
 from diamond.runtime.assembly.run_storage import open_origin
 from diamond.runtime.assembly.session import open_joined_session, open_session
@@ -55,6 +60,7 @@ def launch_islands(
     hosted: HostedPipeline | None = None,
     may_change: bool = False,
     branch_from: str | Path | None = None,
+    is_unencrypted: bool = False,
 ) -> tuple[TrainingResult, IslandCounts, dict[str, float]]:
     """Trains a scheme to completion, resuming from the latest checkpoint if any.
 
@@ -73,6 +79,7 @@ def launch_islands(
         hosted: The scheme's pipeline, if each of its stages is to be a member.
         may_change: Whether to accept a checkpoint with different settings.
         branch_from: A checkpoint of another run to start from, if `run_dir` has none.
+        is_unencrypted: Whether the transport is Ray without TLS.
 
     Returns:
         The result, the counts of rounds and losses, and the plan's bytes per step.
@@ -95,6 +102,8 @@ def launch_islands(
         check_scheme(scheme, min_members)
         session = open_session(scheme, root, engine=None, **options)
     scheme = session.scheme
+    if is_unencrypted:
+        check_trust(scheme, (), "set Ray up with RAY_USE_TLS=1, or ")
     refuse_loader(session.data, "--engine actors")
     for line in describe_actors(session, hosted):
         progress.note(line)

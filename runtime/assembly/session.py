@@ -28,7 +28,7 @@ from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime import devices
-from diamond.runtime.assembly import loading, methods, models, pretrained
+from diamond.runtime.assembly import loading, methods, models, network_trust, pretrained
 from diamond.runtime.base.processes import ALONE, Peers, placement
 from diamond.runtime.base.processes.peers import (
     check_same_settings,
@@ -149,6 +149,7 @@ def open_session(
     scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
     scheme, marker = loading.keep_former_defaults(scheme, run_dir, peers, note)
     scheme = keep_best_of_stop(scheme)
+    network_trust.check_peers(scheme, peers, policies)
     place = None
     # A private run draws each batch anew, and must store nothing about its files.
     if run_dir and regime.has_gradients and not scheme.train.privacy:

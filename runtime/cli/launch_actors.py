@@ -8,6 +8,7 @@ subprocesses or a Ray cluster.
 """
 
 import importlib.util
+import os
 import sys
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -57,6 +58,7 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     progress = open_progress(sys.stderr)
     root = open_root(args.data_root or Path(args.file).parent, scheme, progress.note)
     transport = _make_transport(scheme, hosted, root, run_dir, args, progress)
+    has_tls = os.environ.get("RAY_USE_TLS", "").lower() in ("1", "true")
     if args.fresh:
         fresh_start.set_run_aside(run_dir, progress.note, branch_from=args.branch_from)
     with fresh_start.advise_on_fresh_start(run_dir, is_fresh=args.fresh):
@@ -73,6 +75,7 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
             hosted=hosted,
             may_change=args.change,
             branch_from=args.branch_from,
+            is_unencrypted=args.ray_address is not None and not has_tls,
         )
     print_result(scheme.name, result, wire_bytes, args.output_format, counts)
 

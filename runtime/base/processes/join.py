@@ -106,7 +106,11 @@ def join_cluster(
         ) from error
     if ip := interface_ip or addresses.choose_collectives_ip(meeting.own_ip):
         processes.bind_cpu_collectives(ip)
-    return CoordinatedPeers(CoordinatorStore(), rank, num_processes)
+    own_ips = meeting.own_ip, addresses.get_host(bind_address), ip or meeting.own_ip
+    peers = CoordinatedPeers(CoordinatorStore(), rank, num_processes)
+    is_confined = all(map(addresses.is_loopback, own_ips))
+    peers.is_exposed = not all(peers.all_gather(is_confined))
+    return peers
 
 
 @functools.cache
@@ -142,7 +146,9 @@ def find_peers(heartbeat_timeout: int) -> Peers:
     rank, num_processes = processes.get_process_index_and_count()
     if num_processes == 1:
         return ALONE
-    return CoordinatedPeers(CoordinatorStore(), rank, num_processes)
+    peers = CoordinatedPeers(CoordinatorStore(), rank, num_processes)
+    peers.is_exposed = True  # By default, JAX listens on all addresses.
+    return peers
 
 
 def leave_cluster(exit_code: int) -> None:

@@ -107,7 +107,13 @@ class CoordinatedPeers:
         rank: Index of this process.
         num_processes: Size of the group.
         prefix: Begins all keys of this group in the store.
+
+    Attributes:
+        is_exposed: Whether any process listens or sends beyond loopback. It is the
+            same in all of them.
     """
+
+    is_exposed = False
 
     def __init__(
         self,
