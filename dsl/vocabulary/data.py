@@ -330,6 +330,11 @@ class Table(Term):
     Titles, blank rows and repeated headers are skipped, and a closing row that begins
     with `Total`, or with a word such as `Mean` below numbers, is refused.
 
+    A new run refuses values that differ only in case, blanks or a final `.0`, such as
+    `NORTH` and `north`, and a last row that has the sum or the means of the others.
+    `allow` accepts them as they are. Without `inputs`, it also refuses a column such as
+    `id` that numbers the rows.
+
     An empty cell and R's unquoted `NA` are missing, and among numbers so are `n/a`,
     `null` and the like. `missing_values` adds codes to every column, and a site's
     description has codes for single columns.
@@ -338,7 +343,7 @@ class Table(Term):
     100,000 classes.
 
     Of the several sheets of a workbook, the one with the most of the scheme's columns
-    is read, unless you set `sheet`. The run warns if that sheet is hidden, and reads
+    is read, unless you set `sheet`. A new run needs `sheet` for a hidden one, and reads
     hidden rows like any others. A cell counts as missing if it has an error or a
     formula without a saved result, and so do all but the first of merged cells.
 
@@ -395,8 +400,9 @@ class Table(Term):
     each site that a process runs.
 
     A `key` joins the tables of several parties. Keys must be unique, and rows whose key
-    is missing at any party are dropped. Each party needs an input column, and may have
-    at most 128 MiB of fp32 values, since its table is held in memory.
+    is missing at any party are dropped. If that is most of every party's rows, a new
+    run needs `allow = [few_keys]`. Each party needs an input column, and may have at
+    most 128 MiB of fp32 values, since its table is held in memory.
 
     For a column of `text`, the imported model's tokenizer cuts each text to the
     `--length` that the model was imported with, or pads it with -1, and the run warns
@@ -514,6 +520,12 @@ class Table(Term):
         family="condition",
     )
     read_as: str | None = _read_as_arg("fp64 if they are scaled or trained in it")
+    allow: tuple[str, ...] = arg(
+        "likely mistakes that are none: values that look `alike` but differ, a last "
+        "row that is no `summary_row`, or parties with `few_keys` in common",
+        default=(),
+        choices=("alike", "summary_row", "few_keys"),
+    )
 
 
 @record

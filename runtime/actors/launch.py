@@ -29,6 +29,7 @@ from diamond.runtime.assembly.network_trust import check_trust
 from diamond.runtime.assembly.overview import describe_actors
 from diamond.runtime.assembly.preflight import (
     check_new_codecs,
+    check_new_table,
     check_sites,
     preflight,
 )
@@ -114,6 +115,7 @@ def launch_islands(
             open_run(run_dir, scheme.name, steps=scheme.train.steps, note=progress.note)
         )
         check_sites(session, run, progress.note)
+        check_new_table(session, run)
         check_new_codecs(hosted.scheme if hosted else scheme, run)
         job = open_job(session, hosted, run, progress.note)
         # For stages, this plans each one, and so raises their errors before any starts.

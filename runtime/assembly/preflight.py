@@ -29,6 +29,7 @@ from diamond.runtime.core.data.python.user_datasets import (
     count_held_out,
 )
 from diamond.runtime.core.data.sites.dataset import SiteDataset
+from diamond.runtime.core.data.sites.doubts import refuse_grave_doubts
 from diamond.runtime.core.tasks.metrics import list_metrics
 from diamond.runtime.core.tasks.tracing import trace_model_state
 from diamond.runtime.core.tasks.user_code.user_codec import check_codec_padding
@@ -118,6 +119,16 @@ def list_evaluated(
         return names
     further = replica_metrics.list_names() if replica_metrics else []
     return [*names, *find_named_losses(session.data, session.task), *further]
+
+
+def check_new_table(session: Session, run: RunDirectory) -> None:
+    """Refuses to begin a run on a table with a likely mistake.
+
+    A run that has a checkpoint is only warned, so that it can still be resumed.
+    """
+    doubts = session.data.fingerprint.doubts
+    if doubts and not session.peers.run_on_first(run.list_saved_steps):
+        refuse_grave_doubts(doubts, session.scheme.data)
 
 
 def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:

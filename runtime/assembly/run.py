@@ -31,6 +31,7 @@ from diamond.runtime.assembly.methods import (
 from diamond.runtime.assembly.overview import has_virtual_devices
 from diamond.runtime.assembly.preflight import (
     check_new_codecs,
+    check_new_table,
     check_sites,
     preflight,
     try_evaluation,
@@ -179,6 +180,7 @@ def run_session(
     opened_run = open_run(out, scheme.name, peers, steps, stop, progress.note)
     with opened_run as run, explain_memory:
         check_sites(session, run, progress.note)
+        check_new_table(session, run)
         peers.run_on_first(lambda: check_new_codecs(scheme, run))
         pin_pretrained(session, run, progress.note, branch_from)
         checkpoint = peers.run_on_first(

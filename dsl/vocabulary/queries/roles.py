@@ -284,9 +284,9 @@ def count_unit_rows(scheme: Scheme) -> int:
     return privacy.rows if privacy and find_person_column(scheme) else 1
 
 
-def unset_may_differ(data: object) -> object:
-    """Returns a data term without the setting that has no effect on its examples."""
-    return replace(data, may_differ=()) if isinstance(data, Table) else data
+def unset_waivers(data: object) -> object:
+    """Returns a data term without the settings that only accept its examples."""
+    return replace(data, may_differ=(), allow=()) if isinstance(data, Table) else data
 
 
 def list_cohort_settings(table: Table) -> list[str]:

@@ -27,7 +27,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     find_person_column,
     has_population,
     list_dividing_clauses,
-    unset_may_differ,
+    unset_waivers,
 )
 from diamond.dsl.vocabulary.scheme import student_of
 from diamond.runtime.core.checkpoints.layout import (
@@ -215,7 +215,7 @@ def _describe_fields(scheme: Scheme) -> dict[str, str]:
     train = scheme.train
     fields = {
         "model": to_text(scheme.model),
-        "data": to_text(unset_may_differ(scheme.data)),
+        "data": to_text(unset_waivers(scheme.data)),
         OPTIMIZER_FIELD: to_text(train.optimizer),
         "train.loss": to_text(train.loss),
         "train.seed": str(train.seed),

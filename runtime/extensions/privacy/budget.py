@@ -24,7 +24,7 @@ from typing import Any
 from diamond.dsl.legality.policy import check_person, check_window
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Policy, Scheme
-from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, unset_may_differ
+from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, unset_waivers
 from diamond.runtime.base.storage import presence
 from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
 from diamond.runtime.base.system.notes import as_warning
@@ -323,7 +323,7 @@ def open_batches(
     if has_noisy_metrics(scheme):
         wanted.evaluations = count_allowed_evaluations(scheme.train)
         # Other settings could hold out a row that earlier steps have trained on.
-        numbers["data"] = format_term(unset_may_differ(scheme.data))
+        numbers["data"] = format_term(unset_waivers(scheme.data))
         # So could the same rows in another order, or under other IDs. Nothing tells
         # those from corrected values, so the files must not change at all.
         if is_served:

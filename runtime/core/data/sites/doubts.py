@@ -4,7 +4,7 @@ A *doubt* is a warning about the data that can change a result, such as a word f
 event that no row has. The warning itself may quote a value or name a row, so it stays
 at the site, which is one holder of data. Only its kind and its column leave, in the
 site's summary (`summaries.py`). Whoever receives them words the doubt anew, with the
-sentence that `SENTENCES` has for that kind.
+sentence that `SENTENCES` has for that kind. Some kinds also refuse a new run.
 """
 
 from collections.abc import Iterable
@@ -12,9 +12,11 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import escape_text, shorten
+from diamond.dsl.vocabulary.data import Table
 from diamond.runtime.base.storage.untrusted_json import check_count, check_type
 from diamond.runtime.base.system.notes import WarningNote, as_warning
 from diamond.runtime.core.data.sites.flow import read_stored
+from diamond.runtime.failures import DataError
 
 # The doubts are under this key in a site's summary, as pairs of a kind and a column,
 # and in a run's `inputs.json`, as sentences.
@@ -44,7 +46,16 @@ SENTENCES = {
     "summary_row": "one of the last rows seems to hold totals or means",
     "sheet": "the sheet that was read may be the wrong one",
     "described": "the description of the data has a column that the scheme lacks",
+    "few_keys": "most rows of each party have a {} that another lacks",
     "unit": "{} is far from the other sites' together: check its unit or codes",
+}
+# These kinds nearly always spoil the result, so a new run is refused with this advice.
+_WAYS_OUT = {
+    "alike": "spell them in one way, or set `allow = [alike]` if they differ",
+    "row_numbers": "list the inputs in `inputs`",
+    "summary_row": "delete it, or set `allow = [summary_row]` if it is an example",
+    "few_keys": "write `7` and `007` in one way, or set `allow = [few_keys]`",
+    "sheet": "name the one to read in `sheet`",
 }
 
 
@@ -82,6 +93,21 @@ def word_doubts(doubts: Iterable[Told]) -> list[str]:
         for site, kind, column in doubts
         if kind != GAPS
     ]
+
+
+def refuse_grave_doubts(doubts: Iterable[Told], data: object) -> None:
+    """Raises `DataError` for likely mistakes that the scheme's `data` does not allow.
+
+    The warnings with the values and the rows have been logged by then.
+    """
+    allowed = data.allow if isinstance(data, Table) else ()
+    lines = [
+        f"{word_doubts([(site, kind, column)])[0]}: {_WAYS_OUT[kind]}"
+        for site, kind, column in doubts
+        if kind in _WAYS_OUT and kind not in allowed
+    ]
+    if lines:
+        raise DataError("\n".join(lines))
 
 
 def read_doubts(run_dir: Path, more: Iterable[str] = ()) -> list[str]:

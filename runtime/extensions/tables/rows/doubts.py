@@ -3,7 +3,8 @@
 Examples are a column of row numbers among the inputs, a last row that holds totals, and
 two spellings of one category. Each could also be intended, so these functions only
 yield a warning, as a `Doubt` that also reaches the report (`data/sites/doubts.py`).
-Only a closing row that calls itself a mean or the like, below numbers, is refused.
+That module says which of them refuse a new run unless its scheme allows them. A closing
+row that calls itself a mean or the like, below numbers, is always refused.
 """
 
 import itertools

@@ -44,6 +44,7 @@ from diamond.runtime.core.data.dataset import (
     no_log,
 )
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.sites.doubts import Told
 from diamond.runtime.extensions.tables.files.columns import (
     classify_type,
     list_columns,
@@ -156,6 +157,7 @@ class _EncodedParty(NamedTuple):
     # The preprocessing has the columns' means and categories. It is None if those must
     # stay with the party.
     preprocessing: Mapping[str, Any] | None
+    doubts: list[tuple[str, str]]  # The kind and the column of each.
 
 
 def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayDataset:
@@ -239,7 +241,8 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
         may_share = len(parties.local) == parties.num_parties or not is_private
         preprocessing = data.fingerprint.preprocessing if may_share else None
         width = data.example_shapes()["x"].shape[1]
-        return data, _EncodedParty(width, file_digests, preprocessing)
+        doubts = [(kind, name) for _, kind, name in data.fingerprint.doubts]
+        return data, _EncodedParty(width, file_digests, preprocessing, doubts)
 
     datasets, disclosed = parties.run_round(
         encode_party, " (rows numbered in target order)"
@@ -259,7 +262,17 @@ def join_tables(config: Table, options: ReadOptions, parties: Parties) -> ArrayD
         preprocessing.append(encoding.preprocessing or file_name)
         if encoding.preprocessing is None and party in datasets:
             _save_preprocessing(datasets[party], root, file_name, log)
-    return _concat_features(datasets, encoded, preprocessing)
+    doubts: list[Told] = [
+        (party, kind, name)
+        for party, encoding in enumerate(encoded)
+        for kind, name in encoding.doubts
+    ]
+    # One party may well have far more rows than another, so the smallest decides.
+    if 2 * len(common) < min(map(len, key_hashes)):
+        doubts.append((None, "few_keys", key))
+    data = _concat_features(datasets, encoded, preprocessing)
+    fingerprint = dataclasses.replace(data.fingerprint, doubts=doubts)
+    return dataclasses.replace(data, fingerprint=fingerprint)
 
 
 def _concat_features(

@@ -85,6 +85,7 @@ class ReplicaSite:
             check_base=state.open_base(scheme).check,
             descriptions=options.descriptions,
             rules=rules,
+            is_new=not state.run.list_saved_steps(),
         )
         if scheme.train.privacy:
             # The names leave with the description of the data, before any step.

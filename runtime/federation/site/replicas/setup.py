@@ -31,6 +31,7 @@ from diamond.runtime.core.data.dataset import (
 )
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.python.user_datasets import refuse_loader
+from diamond.runtime.core.data.sites.doubts import refuse_grave_doubts
 from diamond.runtime.core.data.sites.encodings import has_scans
 from diamond.runtime.extensions.policy.daily_limit import check_run
 from diamond.runtime.extensions.policy.enforcement import limit_passes
@@ -63,6 +64,7 @@ class SiteSetup:
         rules: How data is read. A run keeps the rules of the release with which it
             began, so that an upgrade does not change its inputs.
         check_base: Raises unless the site has the coordinator's pretrained model.
+        is_new: Whether the site has no checkpoint, and so refuses a doubtful table.
     """
 
     scheme: Scheme
@@ -75,6 +77,7 @@ class SiteSetup:
     descriptions: Descriptions | None = None
     rules: Rules = CURRENT
     check_base: Callable[[], None] = lambda: None
+    is_new: bool = False
 
     @property
     def _num_sites(self) -> int:
@@ -119,6 +122,9 @@ class SiteSetup:
         # Opening the data has shown that the policies allow reading the model's files.
         self.check_base()
         summary = summaries.summarize(scheme, data, self.site)
+        if self.is_new:
+            doubts = ((None, kind, name) for kind, name in summary.get("doubts", []))
+            refuse_grave_doubts(doubts, scheme.data)
         if not has_scan:
             # An imported model may have classes that this site lacks, so planning on
             # this site's data alone may fail. `_preview` tolerates that failure.

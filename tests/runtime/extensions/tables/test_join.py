@@ -223,3 +223,18 @@ def test_a_large_table_is_not_joined(
 def test_inputs_that_a_party_lacks(root: Path, name: str, message: str) -> None:
     with pytest.raises(DataError, match=message):
         diamond.open_data(scheme_of(replace(TERM, inputs=(name,))), root)
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("kind", ["few_keys", "alike"])
+def test_a_likely_mistake_has_to_be_allowed(tmp_path: Path, kind: str) -> None:
+    rows = np.arange(40)
+    keys = rows + (25 if kind == "few_keys" else 0)
+    wards = np.where(rows % 2, "a", "A" if kind == "alike" else "b")
+    write(tmp_path / "party0/a.csv", {"patient": rows, "a": rows % 3, "sick": rows % 2})
+    write(tmp_path / "party1/a.csv", {"patient": keys, "ward": wards})
+    term = replace(TERM, inputs=("a",), categories=("ward",))
+    with pytest.raises(DataError, match=rf"`allow = \[{kind}\]`"):
+        diamond.run(scheme_of(term), tmp_path / "run", tmp_path, progress=False)
+    allowed = scheme_of(replace(term, allow=(kind,)))
+    assert diamond.run(allowed, tmp_path / "run", tmp_path, progress=False).steps == 4
