@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.evaluation import has_direction
 from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.registry import term_name
+from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import Dataset
@@ -126,9 +127,16 @@ def check_new_table(session: Session, run: RunDirectory) -> None:
 
     A run that has a checkpoint is only warned, so that it can still be resumed.
     """
-    doubts = session.data.fingerprint.doubts
-    if doubts and not session.peers.run_on_first(run.list_saved_steps):
-        refuse_grave_doubts(doubts, session.scheme.data)
+    if not isinstance(table := session.scheme.data, Table):
+        return
+    if session.peers.run_on_first(run.list_saved_steps):
+        return
+    refuse_grave_doubts(session.data.fingerprint.doubts, table)
+    if not session.regime.has_gradients:
+        from diamond.runtime.extensions.statistics.method import refuse_unused_rows
+
+        with fail_together(session.peers):  # A small site may hold out no row.
+            refuse_unused_rows(session)
 
 
 def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:

@@ -14,7 +14,8 @@ from typing import Any
 import jax
 
 from diamond.compiler.plan import Plan
-from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary import Scheme, Table
+from diamond.dsl.vocabulary.registry import term_name
 from diamond.dsl.vocabulary.sums import Logistic, Regression
 from diamond.runtime.base.processes.peers import Peers, gather_results
 from diamond.runtime.base.storage.run_layout import COLUMNS, RunDirectory
@@ -35,6 +36,7 @@ from diamond.runtime.extensions.statistics.explain import (
     rewrite_equations,
 )
 from diamond.runtime.extensions.statistics.passes import Passes
+from diamond.runtime.failures import InvalidSchemeError
 
 
 class PassEngine(Wrapper):
@@ -121,3 +123,20 @@ def open_session(scheme: Scheme, data: Dataset, options: ReadOptions) -> Session
     scheme = replace(scheme, train=replace(scheme.train, steps=steps))
     inputs, method = {COLUMNS: columns._asdict()}, BySums(passes)
     return Session(scheme, passes.data, passes.task, inputs=inputs, method=method)
+
+
+def refuse_unused_rows(session: Session) -> None:
+    """Raises if only the default of `held_out` keeps rows from a model's fit.
+
+    Raises:
+        InvalidSchemeError: If the model does not score those rows either.
+    """
+    table, method = session.scheme.data, session.method
+    if not (isinstance(table, Table) and isinstance(method, BySums)):
+        return
+    is_default = table.held_out == Table.held_out and count_held_out(session.data)
+    if is_default and method.passes.sums.measure is None:
+        raise InvalidSchemeError(
+            f"`{term_name(session.scheme.model)}` would neither fit nor score a tenth "
+            "of the rows, which a table holds out by default: set `held_out = 0.0`"
+        )

@@ -35,6 +35,7 @@ from diamond.runtime.core.data.sites.doubts import refuse_grave_doubts
 from diamond.runtime.core.data.sites.encodings import has_scans
 from diamond.runtime.extensions.policy.daily_limit import check_run
 from diamond.runtime.extensions.policy.enforcement import limit_passes
+from diamond.runtime.extensions.statistics.method import refuse_unused_rows
 from diamond.runtime.failures import DataError, InvalidSchemeError, wrap_value_errors
 from diamond.runtime.federation.disclosure.statement import Preview
 from diamond.runtime.federation.messages import protocol
@@ -106,6 +107,8 @@ class SiteSetup:
         def show(preview: Preview[ReplicaSpec] | None, scan: Any = None) -> None:
             if preview is not None:
                 self._check(preview.spec)
+                if self.is_new:
+                    refuse_unused_rows(preview.spec.session)
             ask_consent(preview, scan)
 
         def gather_scans(scan: Callable[[], Any]) -> list[Any]:

@@ -3,7 +3,7 @@
 import pytest
 
 import diamond
-from diamond.runtime.failures import DataError
+from diamond.runtime.failures import DataError, InvalidSchemeError
 from tests.helpers.studies import Consortium, write_scheme
 
 ROWS = [f"{i * i % 7 + 1},{'north' if i % 3 else 'south'},{i % 5}" for i in range(60)]
@@ -43,6 +43,19 @@ def test_a_likely_mistake_has_to_be_accepted(tmp_path, case):
     assert train(tmp_path, setting).steps == 1
     if "allow" in setting:  # So does a run resume that began before the refusal.
         assert train(tmp_path, steps=2).steps == 2
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_no_rows_are_held_out_for_nothing(tmp_path):
+    def describe(settings):
+        table = f'data table {{ files = "t.csv"; inputs = [x]; {settings} }}'
+        scheme = diamond.loads(f"model describe {{ }}\n{table}")
+        diamond.run(scheme, tmp_path / "run", tmp_path, progress=False)
+
+    (tmp_path / "t.csv").write_text("\n".join(["x,c,y", *ROWS]))
+    with pytest.raises(InvalidSchemeError, match=r"set `held_out = 0\.0`"):
+        describe("")
+    describe("held_out = 0.0")
 
 
 def test_a_site_refuses_its_own_table(tmp_path, monkeypatch):
