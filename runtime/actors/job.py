@@ -163,7 +163,7 @@ class Job:
         # Any member may save, so the history passes from one checkpoint to the next.
         start = recall_start(self.store, self.store.checkpoints.find_readable(step))
         meta = SkippedBatches(tuple(left_out)).to_meta()
-        meta |= start.make_meta(step, self.batch_size)
+        meta |= start.make_meta(step, self.batch_size) | start.describe_former_best()
         every = self.session.scheme.train.archive
         is_archived = is_archive_due(self.store.checkpoints.all_steps(), step, every)
         return {**meta, ARCHIVED: True} if is_archived else meta

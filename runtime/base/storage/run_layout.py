@@ -67,6 +67,9 @@ VIRTUAL_DEVICES = "virtual_devices"
 # There too: true if `train.archive` keeps it for good, and the run's first step if the
 # run has branched from another one.
 ARCHIVED, BRANCHED_AT = "archived", "branched_at"
+# There too: the steps that were the best until the data or the loss changed. They are
+# kept for good, since later evaluations measure something else.
+FORMER_BEST = "former_best"
 # And true if `zero` or `tensor` pad the parameters that their devices do not divide.
 PADDED = "padded"
 # And true if the run may update the blocks of its deep model as a stack.
@@ -302,3 +305,9 @@ def has_table(run_dir: Path) -> bool:
         return COLUMNS in parse_json(data)
     except OSError, ValueError, TypeError:
         return False
+
+
+def list_former_best(meta: Mapping[str, Any]) -> list[int]:
+    """Returns the steps under `FORMER_BEST` in a checkpoint's untrusted metadata."""
+    steps = meta.get(FORMER_BEST)
+    return [x for x in steps if isinstance(x, int)] if isinstance(steps, list) else []

@@ -35,6 +35,7 @@ from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import (
     ARCHIVED,
     MAX_TO_KEEP,
+    list_former_best,
     parse_step_name,
 )
 from diamond.runtime.base.storage.visibility import is_listed, refresh
@@ -448,6 +449,7 @@ class CheckpointStore(CheckpointReader):
                 old_step != best_step
                 and old_step < step
                 and not self._is_archived(old_step)
+                and not self._is_former_best(old_step)
             ):
                 _discard_step(self.path(old_step))
         # A step without a readable manifest may need any frozen weights.
@@ -462,6 +464,13 @@ class CheckpointStore(CheckpointReader):
                     for renamed in presence.glob(self.directory, "step-*.damaged*"):
                         manifest.read_manifest(renamed)
                     _discard_step(path)
+
+    def _is_former_best(self, step: int) -> bool:
+        """Returns whether the newest checkpoint may list a step as a former result."""
+        try:
+            return step in list_former_best(self.metadata(self.all_steps()[-1]))
+        except CorruptCheckpointError, SetupError:  # The next rotation can tell.
+            return True
 
     def _is_archived(self, step: int) -> bool:
         """Returns whether a step may be archived, whatever the scheme says by now."""

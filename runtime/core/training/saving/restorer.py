@@ -91,7 +91,8 @@ class Restorer:
 
     def make_meta(self, step: int) -> Meta:
         """Returns the position in the data at `step`, for a checkpoint to store."""
-        return self.skipped.to_meta() | self.start.make_meta(step, self.batch_size)
+        history = self.start.make_meta(step, self.batch_size)
+        return self.skipped.to_meta() | history | self.start.describe_former_best()
 
     def find_saved_best(self, controller: RunController) -> int | None:
         """Returns the best saved step, for a resumed run that has taken no new step.

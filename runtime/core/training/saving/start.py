@@ -33,8 +33,10 @@ from diamond.runtime.base.storage.bucket_paths import show_urls
 from diamond.runtime.base.storage.run_layout import (
     BRANCHED_AT,
     BRANCHED_FROM,
+    FORMER_BEST,
     RunDirectory,
     format_step_name,
+    list_former_best,
     split_checkpoint,
 )
 from diamond.runtime.base.system.notes import NoteFn
@@ -43,11 +45,13 @@ from diamond.runtime.core.checkpoints.identity import Meta, read_saved_scheme
 from diamond.runtime.core.data.dataset import CONTENTS_KEY
 from diamond.runtime.core.tasks.user_code.digests import Likeness, compare_code
 from diamond.runtime.core.tasks.user_code.own_code import INITIALIZATION
+from diamond.runtime.core.training.evaluation.evaluations import find_best_step
 from diamond.runtime.core.training.metrics import (
     RESTARTS_COMPARISON,
     MetricsLog,
     NullMetricsLog,
     Record,
+    read_evaluations,
 )
 from diamond.runtime.core.training.saving.lost_steps import (
     check_complete,
@@ -134,6 +138,28 @@ class Start:
         """Returns what a later checkpoint must store of the run's history."""
         return {"examples": self.count_examples(step, batch_size)} | self.origin
 
+    @cached_property
+    def replaced_best(self) -> int | None:
+        """The step that was the run's result until the changes, if `keep` chose one."""
+        keep = self.saved_scheme.train.keep if self.restarts_comparison else None
+        # The best step from before a branch stays with the run that it came from.
+        if (
+            keep is None
+            or self.step is None
+            or self.step == self.saved.get(BRANCHED_AT)
+        ):
+            return None
+        run = RunDirectory(self.run_dir)
+        steps = [*(x for x in run.list_saved_steps() if x < self.step), self.step]
+        return find_best_step(read_evaluations(run.metrics, steps), keep)
+
+    def describe_former_best(self) -> Meta:
+        """Returns the metadata that keeps earlier results from being rotated out."""
+        steps = list_former_best(self.saved)
+        if self.replaced_best is not None:
+            steps.append(self.replaced_best)
+        return {FORMER_BEST: steps} if steps else {}
+
     def log_changes(self, log: MetricsLog | NullMetricsLog) -> None:
         """Records the changed settings, if there are any, in the run's metrics."""
         if self.changes:
@@ -190,11 +216,6 @@ def plan_start(
         _check_outer_schedules(step, start.saved_scheme, start.current_scheme)
         _check_neighbours(step, start.saved_scheme, start.current_scheme)
         note("\n  ".join(["the scheme has changed:", *changes]))
-    if start.restarts_comparison and schedule.keep and step < schedule.total_steps:
-        note(
-            "evaluations now measure something else, so the best "
-            "checkpoint so far will not be kept: export it now to keep it"
-        )
     if step <= schedule.total_steps:  # Otherwise no step would use the new length.
         compatibility.note_changes(saved, current, note)
     _report_edited_code(start, has_steps_left=step < schedule.total_steps, note=note)
@@ -261,6 +282,11 @@ def find_start(
         so_far = count_examples(saved, store.meta, run_dir, step, batch_size)
         problem = find_length_problem(step, so_far, batch_size, schedule.total_steps)
     start = plan_start(step, saved, store.meta, run_dir, schedule, note, problem)
+    if (best := start.replaced_best) is not None:
+        note(
+            "evaluations now measure something else, so only later steps compete for "
+            f"`keep`; the checkpoint of step {best:,}, the best so far, stays"
+        )
     if store.place and step is not None:
         check_place(store.place, store.fingerprint, step, saved)
     if any(CONTENTS_KEY in line.partition(": saved ")[0] for line in start.changes):

@@ -8,6 +8,7 @@ import pytest
 import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Patience
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.checkpoints.identity import describe_run
 from diamond.runtime.core.training.evaluation.evaluations import should_stop_early
 from diamond.runtime.core.training.metrics import MetricsLog
@@ -48,6 +49,17 @@ def train(tmp_path):
 
 def read_files(folder):
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_the_best_step_outlasts_a_change_of_the_loss(train, tmp_path):
+    best = train().best_step
+    assert best < 15  # Otherwise it would be among the last two.
+    loss = "train.loss=cross_entropy(smoothing = 0.1)"
+    train(loss, "train.checkpoint=5", "train.steps=35", change=True)
+    result = train(loss, "train.checkpoint=5", "train.steps=50")
+    assert result.best_step > 20
+    saved = RunDirectory(tmp_path / "run").list_saved_steps()
+    assert set(saved) == {best, result.best_step, 45, 50}
 
 
 def test_a_refused_run_leaves_the_directory_as_it_was(train, tmp_path):
