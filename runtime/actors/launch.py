@@ -37,6 +37,7 @@ from diamond.runtime.assembly.pretrained import pin_pretrained
 from diamond.runtime.assembly.run_storage import open_origin
 from diamond.runtime.assembly.session import open_joined_session, open_session
 from diamond.runtime.base.console.progress import Progress
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.stop_signals import record_stop_signals
 from diamond.runtime.core.data.python.user_datasets import refuse_loader
 from diamond.runtime.core.training.metrics import MetricsCallback
@@ -104,7 +105,9 @@ def launch_islands(
         session = open_session(scheme, root, engine=None, **options)
     scheme = session.scheme
     if is_unencrypted:
-        check_trust(scheme, (), "set Ray up with RAY_USE_TLS=1, or ")
+        began_in = RunDirectory(origin).find_first_format()
+        way_out = "set Ray up with RAY_USE_TLS=1, or "
+        check_trust(scheme, (), began_in=began_in, way_out=way_out)
     refuse_loader(session.data, "--engine actors")
     for line in describe_actors(session, hosted):
         progress.note(line)

@@ -7,42 +7,60 @@ the path, so their scheme has to state `trusted_network`.
 """
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.queries.roles import find_party_axis, has_private_files
 from diamond.runtime.base.processes.peers import CoordinatedPeers, Peers, fail_together
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.failures import SetupError
+from diamond.runtime.upgrade.former_defaults import state_former_trust
 
 
-def check_peers(scheme: Scheme, peers: Peers, policies: Sequence[Policy]) -> None:
+def is_exposed(peers: Peers) -> bool:
+    """Returns whether any process of a run listens or sends beyond loopback."""
+    return isinstance(peers, CoordinatedPeers) and peers.is_exposed
+
+
+def check_peers(
+    scheme: Scheme, peers: Peers, policies: Sequence[Policy], run_dir: Path | None
+) -> None:
     """Calls `check_trust` in all processes, if any of them leaves loopback."""
-    if not (isinstance(peers, CoordinatedPeers) and peers.is_exposed):
+    if not is_exposed(peers):
         return
+    began_in = run_dir and peers.run_on_first(RunDirectory(run_dir).find_first_format)
     # Parties have no other way to meet, whereas sites can use TLS.
     way_out = "" if find_party_axis(scheme) else "use `serve` and `join`, or "
     with fail_together(peers):
-        check_trust(scheme, policies, way_out)
+        check_trust(scheme, policies, began_in=began_in, way_out=way_out)
 
 
-def check_trust(scheme: Scheme, policies: Sequence[Policy], way_out: str) -> None:
+def check_trust(
+    scheme: Scheme, policies: Sequence[Policy], *, began_in: int | None, way_out: str
+) -> None:
     """Raises `SetupError` unless a scheme may send in the clear.
 
-    `way_out` begins the advice, and names a way to encrypt the traffic.
+    Args:
+        scheme: The run's scheme.
+        policies: Those of this process's sites, besides the scheme's own.
+        began_in: The format in which the run began, if it has begun.
+        way_out: Begins the advice, and names a way to encrypt the traffic.
     """
-    if scheme.trusted_network:
-        return
+    secret = describe_secret(scheme, policies)
+    if secret and not state_former_trust(scheme, began_in).trusted_network:
+        raise SetupError(
+            f"{secret} would cross the network without encryption: {way_out}set "
+            "`trusted_network = true` in `hardware` if nobody else can read or reach "
+            "that network, as in a VPN"
+        )
+
+
+def describe_secret(scheme: Scheme, policies: Sequence[Policy] = ()) -> str | None:
+    """Returns what is confidential among the things that a run sends, if anything."""
     if find_party_axis(scheme):
-        secret = "the targets and what `features` computes from each party's columns"
-    elif has_private_files(scheme):
-        secret = "what each site computes from its own files"
-    elif scheme.train.privacy:
-        secret = "what the run computes from the rows that `privacy` protects"
-    elif scheme.policy or policies:
-        secret = "what the policy lets leave a site"
-    else:
-        return
-    raise SetupError(
-        f"{secret} would cross the network without encryption: {way_out}set "
-        "`trusted_network = true` in `hardware` if nobody else can read or reach that "
-        "network, as in a VPN"
-    )
+        return "the targets and what `features` computes from each party's columns"
+    if has_private_files(scheme):
+        return "what each site computes from its own files"
+    if scheme.train.privacy:
+        return "what the run computes from the rows that `privacy` protects"
+    return "what the policy lets leave a site" if scheme.policy or policies else None

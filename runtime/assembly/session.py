@@ -149,7 +149,7 @@ def open_session(
     scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
     scheme, marker = loading.keep_former_defaults(scheme, run_dir, peers, note)
     scheme = keep_best_of_stop(scheme)
-    network_trust.check_peers(scheme, peers, policies)
+    network_trust.check_peers(scheme, peers, policies, run_dir)
     place = None
     # A private run draws each batch anew, and must store nothing about its files.
     if run_dir and regime.has_gradients and not scheme.train.privacy:

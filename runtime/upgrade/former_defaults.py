@@ -45,6 +45,21 @@ def state_former_defaults(scheme: Scheme, began_in: int | None) -> Scheme:
     return _change_settings(scheme, lambda own, former: former if own is None else own)
 
 
+def state_former_trust(scheme: Scheme, began_in: int | None) -> Scheme:
+    """Adds the `trusted_network` that every run of an earlier format assumed.
+
+    This is for a start that sends in the clear. Any other keeps its scheme as it is,
+    since the setting changes no result, and a served run's sites have agreed to theirs.
+
+    Example:
+        >>> [state_former_trust(Scheme("old"), n).trusted_network for n in (7, 8)]
+        [True, None]
+    """
+    if began_in is None or began_in > LAST_FORMAT or scheme.trusted_network is not None:
+        return scheme
+    return replace(scheme, trusted_network=True)
+
+
 def omit_former_defaults(scheme: Scheme) -> Scheme:
     """Returns a scheme as format 7 spelled it, which left out its own defaults."""
     return _change_settings(scheme, lambda own, former: None if own == former else own)

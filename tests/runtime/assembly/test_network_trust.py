@@ -1,9 +1,12 @@
 """Confidential data leaves loopback without encryption only if the scheme says so."""
 
+import json
+
 import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
+from diamond.runtime.assembly.loading import keep_former_defaults
 from diamond.runtime.assembly.network_trust import check_peers
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.processes.peers import CoordinatedPeers
@@ -38,7 +41,7 @@ def list_refusals(text, start, *, is_exposed=True):
 
 
 def check(scheme, peers):
-    check_peers(scheme, peers, ())
+    check_peers(scheme, peers, (), None)
 
 
 @pytest.mark.parametrize("cause", SCHEMES)
@@ -59,8 +62,21 @@ def test_loopback_and_a_trusted_network_are_accepted(cause):
 
 def test_one_sites_own_policy_stops_all():
     def check_with_policy(scheme, peers):
-        check_peers(scheme, peers, [Policy()] * peers.rank)
+        check_peers(scheme, peers, [Policy()] * peers.rank, None)
 
     assert not any(list_refusals(PUBLIC, check))
     first, second = list_refusals(PUBLIC, check_with_policy)
     assert first and "trusted_network" in second
+
+
+@pytest.mark.parametrize(("number", "is_trusted"), [(7, True), (8, False)])
+def test_an_earlier_run_keeps_its_trust(tmp_path, number, is_trusted):
+    def resume(scheme, peers):
+        _, marker = keep_former_defaults(scheme, tmp_path, peers, print)
+        assert bool(marker) == is_trusted  # It outlasts the earlier checkpoints.
+        check_peers(scheme, peers, (), tmp_path)
+
+    (tmp_path / "inputs.json").write_text(json.dumps({"format": number}))
+    assert any(list_refusals(SCHEMES["policy"], resume)) != is_trusted
+    distrusting = SCHEMES["policy"] + "hardware { trusted_network = false }"
+    assert all(list_refusals(distrusting, lambda *x: check_peers(*x, (), tmp_path)))
