@@ -14,6 +14,7 @@ from diamond.dsl.vocabulary.transforms import Bands
 from diamond.runtime.assembly.loading import collect_inputs
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.data.old_formats import FORMAT_3, find_rules
+from diamond.runtime.core.data.sites.doubts import refuse_grave_doubts
 from diamond.runtime.extensions.statistics.regressions.design import Design
 from diamond.runtime.extensions.tables.description import apply_description
 from diamond.runtime.extensions.tables.files import foreign, foreign_process
@@ -209,8 +210,10 @@ def test_closing_rows_and_hidden_sheets_of_a_workbook(tables):
     workbook.save(path)
     tables.open('inputs = [x]; sheet = "old"')
     assert "hidden" not in "".join(tables.log)
-    tables.open("inputs = [x]")
+    doubts = tables.open("inputs = [x]").fingerprint.doubts
     assert re.search("warning: .*`old` is hidden", "".join(tables.log))
+    with pytest.raises(DataError, match="name the one to read in `sheet`"):
+        refuse_grave_doubts(doubts, tables.scheme.data)
 
 
 def test_text_that_is_named_like_a_workbook(tmp_path):
