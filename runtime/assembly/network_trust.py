@@ -28,7 +28,9 @@ def check_peers(
     """Calls `check_trust` in all processes, if any of them leaves loopback."""
     if not is_exposed(peers):
         return
-    began_in = run_dir and peers.run_on_first(RunDirectory(run_dir).find_first_format)
+    began_in = None
+    if run_dir is not None:
+        began_in = peers.run_on_first(RunDirectory(run_dir).find_first_format)
     # Parties have no other way to meet, whereas sites can use TLS.
     way_out = "" if find_party_axis(scheme) else "use `serve` and `join`, or "
     with fail_together(peers):

@@ -1,14 +1,18 @@
 """Confidential data leaves loopback without encryption only if the scheme says so."""
 
 import json
+import shutil
 
+import numpy as np
 import pytest
 
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
+from diamond.runtime.actors.launch import launch_islands
 from diamond.runtime.assembly.loading import keep_former_defaults
 from diamond.runtime.assembly.network_trust import check_peers
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.base.processes.peers import CoordinatedPeers
 from diamond.runtime.failures import SetupError
 from tests.runtime.base.processes.stores import Texts, in_threads
@@ -80,3 +84,20 @@ def test_an_earlier_run_keeps_its_trust(tmp_path, number, is_trusted):
     assert any(list_refusals(SCHEMES["policy"], resume)) != is_trusted
     distrusting = SCHEMES["policy"] + "hardware { trusted_network = false }"
     assert all(list_refusals(distrusting, lambda *x: check_peers(*x, (), tmp_path)))
+
+
+def test_ray_without_tls_is_refused_before_it_starts_a_worker(tmp_path):
+    np.savez(tmp_path / "0.npz", x=np.ones((400, 2)), y=np.arange(400) % 2)
+    shutil.copy(tmp_path / "0.npz", tmp_path / "1.npz")
+    with pytest.raises(SetupError, match=r"RAY_USE_TLS=1, or set `trusted_network"):
+        launch_islands(
+            load_text(SCHEMES["own files"])[0],
+            None,
+            NoProgress(),
+            root=tmp_path,
+            run_dir=tmp_path / "run",
+            min_members=1,
+            num_spares=0,
+            max_restarts=0,
+            is_unencrypted=True,
+        )
