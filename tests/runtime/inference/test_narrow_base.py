@@ -67,7 +67,7 @@ def test_all_uses_agree_with_the_reported_loss(case, tmp_path, monkeypatch):
     scheme, result = train(tmp_path, case)
     is_text, precision = "imported" not in case, scheme.train.precision
     name = "merged" if is_text else "merged.safetensors"
-    diamond.export(tmp_path / "run", tmp_path / name)
+    diamond.export(tmp_path / "run", tmp_path / name, merge_into="rounded")
     dtype = "float64" if precision == "fp64" else "float32"
     assert {x.dtype.name for x in read_tensors(tmp_path / name).values()} == {dtype}
 
