@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.phases import Scheduled, join_phases
 from diamond.dsl.vocabulary.plugins import PluginData, _partition_arg
 
 CHAT_CONTEXT = 512
+MAX_LOST = 0.1
 _IGNORED = -100  # the targets of `chats` outside the answers
 
 
@@ -60,6 +61,12 @@ def _read_as_arg(default: str) -> Any:
     """Declares the type to which the numbers of a file are first rounded."""
     doc = f"type to which numbers are rounded as they are read; by default {default}"
     return arg(doc, default=None, choices=("fp32", "fp64"))
+
+
+def _max_lost_arg(subject: str) -> Any:
+    """Declares how much of the data may be lost before it is refused."""
+    doc = f"largest share of {subject}; by default 10 %"
+    return arg(doc, default=None, unit="ratio", minimum=0.0, maximum=1.0)
 
 
 def _field_arg(default: str) -> Any:
@@ -119,7 +126,9 @@ class Text(Term):
     mark, and may be compressed with gzip, bzip2, xz or Zstandard. In JSON Lines,
     Parquet and Arrow, each record is a document. The same holds for other JSON and for
     CSV if `field` is set, or if their records have a field `text`. Records without text
-    are left out and counted. If that is most of them, it needs `invalid = drop`.
+    are left out and counted. If that is most of them, it needs `invalid = drop`. Other
+    JSON and CSV count as plain files, as in a corpus of source code. If they are more
+    than a tenth of a source, that needs `markup = learn`.
 
     A pattern may list names, as `{web,code}/*.txt` does, or have a range such as
     `{00..99}`. It may also be a prefix of Megatron's, or a folder of `save_to_disk`.
@@ -181,6 +190,18 @@ class Text(Term):
         "the parts of a mixture, in place of `files`", default=(), family="source"
     )
     invalid: str = _invalid_arg("record that is broken")
+    markup: str | None = arg(
+        "refuse JSON and CSV files without the `field`, which is the default, or learn "
+        "them as they are written",
+        default=None,
+        choices=("refuse", "learn"),
+    )
+    between: str | None = arg(
+        "what follows a record's text if there is no `separator`; by default a blank "
+        "line",
+        default=None,
+        choices=("blank_line", "nothing"),
+    )
 
 
 @record
@@ -227,8 +248,21 @@ class Chats(Term):
 
     The built-in GPT-2, your own models, and imported models that cannot keep the
     conversations of a sequence apart, such as Mamba, get one conversation in each
-    sequence. So do files too small to fill a packed batch. A `held_out` fraction takes
-    at most 2,000 conversations.
+    sequence. So do files too small to fill a packed batch.
+
+    A conversation that is longer than a sequence continues in further ones, except
+    under `privacy`. Each has the opening system messages and the tools, and begins with
+    a question. It repeats earlier turns for up to half of its length, or more if no
+    further answer fits, and does not learn them again. An answer that does not fit even
+    with only its question loses its end. The data is refused if more than `max_lost` of
+    the answers or of their tokens are lost in this way. So it is if the template leaves
+    out messages or reasoning in more than that share of the conversations.
+
+    A `held_out` fraction goes by a hash of each conversation's messages, without its
+    system messages and white space. Its share is therefore only near the stated one,
+    and a small file may have none. A held-out conversation whose tokens are also
+    trained on is not evaluated. With `split = position`, the share is exact, and copies
+    are evaluated, but an edit of the files can hold out what was trained on.
 
     A template that asks for today's date always gets 26 July 2024, so that a run can
     resume on another day.
@@ -276,6 +310,25 @@ class Chats(Term):
     )
     invalid: str = _invalid_arg(
         "conversation that is broken or that the template refuses"
+    )
+    long: str | None = arg(
+        "divide a long conversation among several sequences, which is the default, or "
+        "cut off its end however much that loses",
+        default=None,
+        choices=("divide", "cut"),
+    )
+    max_lost: float | None = _max_lost_arg("the data that may be cut or left out")
+    split: str | None = arg(
+        "hold out conversations by their content, which is the default, or by their "
+        "position in the files",
+        default=None,
+        choices=("content", "position"),
+    )
+    max_evaluated: int = arg(
+        "most conversations of a `held_out` fraction that are evaluated; the others "
+        "are trained on only with `split = position`",
+        default=2000,
+        minimum=1,
     )
 
 
@@ -552,7 +605,11 @@ class Images(Term):
     and passed to the model as RGB values from 0 to 1. Only a file's first frame is
     used.
 
-    Files without an image's extension are skipped, and a corrupt image stops the run.
+    A corrupt image stops the run. Files without an image's extension are skipped, and
+    so are images outside the classes' directories. The data is refused if these are
+    more than `max_lost`, not counting text files and those beside an image of the same
+    name. Photos in HEIC have to be converted.
+
     `augment` transforms only the training images, in the same way after a restart.
 
     Example:
@@ -574,9 +631,15 @@ class Images(Term):
     )
     held_out: float | str = _held_out_arg(0.1, alternative="a directory")
     partition: Partition | None = _partition_arg()
+    max_lost: float | None = _max_lost_arg("the images that may be skipped")
 
 
 Data = Digits | Text | Arrays | Table | Images | Chats | PluginData
+
+
+def get_max_lost(source: Chats | Images) -> float:
+    """Returns the share of a source's data that may be lost."""
+    return MAX_LOST if source.max_lost is None else source.max_lost
 
 
 def get_variables(source: Data | None) -> dict[str, Any]:

@@ -47,7 +47,10 @@ _CHANGEABLE = re.compile(
 # So have these values. Masks also rest on keys that were made for one exchange.
 _FIXED_VALUE = re.compile(r"masked = true|weights = balanced")
 # Stages may also change these settings of `data`, which only choose the examples.
-_SOURCES = ("file", "files", "sources", "held_out")
+_SOURCES = (
+    *("file", "files", "sources", "held_out"),
+    *("split", "max_evaluated", "long", "max_lost", "markup"),
+)
 
 
 def plan_served_start(

@@ -69,12 +69,14 @@ Tally = dict[str, tuple[int, int, str]]
 class Encoded(NamedTuple):
     """The tokens of a batch of documents, and what the encoder has noticed in it.
 
-    `lengths` has the number of tokens in each document, if the encoder's user needs it.
+    `lengths` has the number of tokens in each document, and `keys` has hashes of their
+    contents, if the encoder's user needs these.
     """
 
     tokens: Tokens
     tally: Tally
     lengths: Sequence[int] = ()
+    keys: Sequence[int] = ()
 
 
 class Encoder(Protocol):
@@ -103,6 +105,7 @@ class Record:
         tally: What the encoder has counted.
         lengths: The lengths of the documents, if the encoder tells them.
         is_complete: Whether no further piece follows.
+        keys: The hashes of the documents, if the encoder tells them.
     """
 
     digests: list[str]
@@ -110,6 +113,7 @@ class Record:
     tally: Tally = dataclasses.field(default_factory=dict)
     lengths: list[int] = dataclasses.field(default_factory=list)
     is_complete: bool = False
+    keys: list[int] = dataclasses.field(default_factory=list)
 
     @property
     def summary(self) -> Summary:
@@ -331,6 +335,7 @@ class Job:
         def take_tokens() -> Iterator[Tokens]:
             for batch in itertools.islice(rest, BATCHES_PER_PIECE):
                 record.lengths += batch.lengths
+                record.keys += batch.keys
                 for kind, (count, file, place) in batch.tally.items():
                     add_case(record.tally, kind, file, place, count)
                 yield batch.tokens

@@ -116,15 +116,21 @@ def resume_loader(
 
 
 def warn_of_new_split(old: Scheme, new: Scheme, saved: Meta, note: NoteFn) -> None:
-    """Warns after a change of data if the checkpoint lacks its sources' places.
+    """Warns after a change of data if the run may hold out what it has trained on.
 
-    It does for chats, in a served run, under `partition = files`, and if an earlier
-    release has written it.
+    A checkpoint lacks the places of a text's sources in a served run, under
+    `partition = files`, and if an earlier release has written it.
     """
-    if not (isinstance(old.data, Text | Chats) and isinstance(new.data, Text | Chats)):
+    before, now = old.data, new.data
+    if not (isinstance(before, Text | Chats) and isinstance(now, Text | Chats)):
         return
-    has_fraction = isinstance(new.data.held_out, float) and new.data.held_out > 0
-    if has_fraction and not saved.get(PLACE, {}).get("sources"):
+    if not (isinstance(now.held_out, float) and now.held_out > 0):
+        return
+    is_kept = saved.get(PLACE, {}).get("sources")
+    if isinstance(before, Chats) and isinstance(now, Chats):
+        share = 0 if isinstance(before.held_out, str) else before.held_out
+        is_kept = "position" not in (before.split, now.split) and now.held_out <= share
+    if not is_kept:
         warning = as_warning(
             "the held-out text is drawn anew from the changed data, so the run may now "
             "hold out some that it has trained on, and report too low a loss; to avoid "

@@ -13,7 +13,6 @@ cut it in two.
 import bisect
 import itertools
 import re
-from collections import Counter
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -25,6 +24,7 @@ from diamond.dsl.vocabulary import Chats, Transformer
 from diamond.dsl.vocabulary.data import (
     _IGNORED,
     CHAT_CONTEXT,
+    get_max_lost,
     get_variables,
     is_built_in_template,
 )
@@ -40,9 +40,10 @@ from diamond.runtime.core.data.patterns import drop_side_files
 from diamond.runtime.core.data.sampling import (
     Integers,
     make_permutation,
-    split_held_out,
 )
 from diamond.runtime.extensions.external_models.chats.files import Reading
+from diamond.runtime.extensions.external_models.chats.held_out import split_chats
+from diamond.runtime.extensions.external_models.chats.overflow import Overflow
 from diamond.runtime.extensions.external_models.chats.template import (
     CHATML,
     FILES,
@@ -61,9 +62,6 @@ from diamond.runtime.extensions.external_models.imported.folder import find_fold
 from diamond.runtime.failures import DataError, as_data_error
 
 SEPARATOR = -1
-# If the setting `held_out` is a fraction of the data, at most this many conversations
-# are held out.
-MAX_HELD_OUT = 2000
 NUM_CANDIDATES = 1024  # Each row is filled from a pool of this many conversations.
 
 
@@ -106,11 +104,12 @@ class ChatDataset(ArrayDataset):
     """A dataset whose rows are packed conversations.
 
     `summary` describes it for the user. That text quotes a conversation, so it must not
-    be sent to other holders of data.
+    be sent to other holders of data. `overflow` has what the rows of `files` lose.
     """
 
     arrays: dict[str, Any]
     summary: str = field(default="", kw_only=True)
+    overflow: Overflow = field(kw_only=True)
 
     def unpack(self, count: int) -> ArrayDataset:
         """Returns up to `count` conversations of each split, each in a row of its own.
@@ -207,6 +206,7 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
         # Differential privacy limits the influence of one row, and promises that limit
         # for a whole conversation.
         may_split=not options.is_private,
+        divides=not options.is_private and config.long != "cut",
         is_old=is_old,
     )
     encoder = ChatEncoder(model_files, context, reading)
@@ -223,33 +223,40 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
         paths = find_files(root, pattern, skips_hidden=True)
         return paths if options.rules.misreads_tools else drop_side_files(paths)
 
+    def read(paths: list[Path]) -> ChatTokens:
+        max_lost = get_max_lost(config)
+        max_overflow = 1.0 if config.long == "cut" else max_lost
+        return ChatTokens(
+            paths, encoder, root, log, max_omitted=max_lost, max_overflow=max_overflow
+        )
+
     paths_to_train = find(config.files)
     if isinstance(config.held_out, str):
         others = find(config.held_out)
         if shared := {*others} & {*paths_to_train}:
             raise DataError(f"{min(shared)} is also held out: narrow `files`")
-        source, other = (
-            ChatTokens(x, encoder, root, log) for x in (paths_to_train, others)
-        )
+        source, other = read(paths_to_train), read(others)
         train, held_out = np.arange(len(source.lasts)), np.arange(len(other.lasts))
     else:
-        source = other = ChatTokens(paths_to_train, encoder, root, log)
-        size = len(source.lasts)
-        train, held_out = split_held_out(
-            size, min(config.held_out, MAX_HELD_OUT / size)
+        source = other = read(paths_to_train)
+        train, held_out = split_chats(source.keys, config.held_out, config, log)
+    is_trained = _find_trained(source, train, other, held_out)
+    if is_trained.any():
+        fact = (
+            f"{is_trained.sum():,} of {len(held_out):,} held-out conversations are "
+            "also trained on"
         )
-    # A held-out conversation that is also trained on is found by comparing tokens.
-    seen, tested = source.lasts[train], other.lasts[held_out]
-    unseen = Counter(tokens.tobytes() for tokens in other.read(tested))
-    alike = seen[np.isin(source.lengths[seen], other.lengths[tested])]
-    for tokens in source.read(alike):
-        unseen.pop(tokens.tobytes(), None)
-    if num_seen := len(held_out) - unseen.total():
-        warning = as_warning(
-            f"{num_seen:,} of {len(held_out):,} held-out conversations are "
-            "also trained on, so the held-out loss is too low: remove the duplicates"
-        )
-        log(warning)
+        if config.split == "position":
+            log(
+                as_warning(
+                    f"{fact}, so the held-out loss is too low: remove the duplicates"
+                )
+            )
+        elif is_trained.all():
+            raise DataError(f"{fact}: hold out others, or set `held_out = 0`")
+        else:
+            log(f"{fact}, and so are not evaluated")
+            held_out = held_out[~is_trained]
     # Several conversations share a row only if the model stops attention at a
     # separator, as the built-in transformer and most imported models do. The built-in
     # one's learned position embeddings rule it out, since they would not start anew
@@ -273,9 +280,11 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
     )
     log(counts)
     x = _Rows(rows, context, padding=SEPARATOR if packs else 0, shift=0)
-    digest = make_cache_key(
-        f"{source.digest} {other.digest} {context} {num_rows}".encode()
-    )
+    contents = f"{source.digest} {other.digest} {context} {num_rows}".encode()
+    if config.split != "position":
+        # The tokens do not decide the sides, since they may lack a part of the text.
+        contents += train.tobytes() + held_out.tobytes()
+    digest = make_cache_key(contents)
     [first] = source.read([0])
     saved = {"chats": encoder.digest, **(FORMAT_3_MARKER if is_old else {})}
     return ChatDataset(
@@ -288,7 +297,21 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
         Fingerprint({CONTENTS_KEY: digest}, preprocessing=saved),
         separator=SEPARATOR if packs else None,
         summary=f"{counts}\n{_show_example(first, encoder.tokenizer)}",
+        overflow=source.overflow,
     )
+
+
+def _find_trained(
+    source: ChatTokens, train: Integers, other: ChatTokens, held_out: Integers
+) -> Any:
+    """Returns for each held-out conversation whether its tokens are also trained on."""
+    seen, tested = source.lasts[train], other.lasts[held_out]
+    texts = [tokens.tobytes() for tokens in other.read(tested)]
+    unseen = {*texts}
+    alike = seen[np.isin(source.lengths[seen], other.lengths[tested])]
+    for tokens in source.read(alike):
+        unseen.discard(tokens.tobytes())
+    return np.array([text not in unseen for text in texts], bool)
 
 
 def _pack(source: ChatTokens, chats: Integers, size: int) -> list[Any]:

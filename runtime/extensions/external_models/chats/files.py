@@ -27,6 +27,7 @@ ROLES = {role: role for role in ("system", "developer", "user", "assistant", "to
 ROLES |= dict.fromkeys(("gpt", "model", "function_call"), "assistant")
 ROLES |= dict.fromkeys(("observation", "ipython", "function"), "tool")
 ROLES |= {"human": "user"}
+INSTRUCTIONS = "system", "developer"
 # The list of messages has one of these names.
 LISTS = "messages", "conversations", "conversation"
 # A question and its answer have one of these pairs of names.
@@ -52,6 +53,7 @@ class Reading(NamedTuple):
         drops_invalid: Whether a conversation that cannot be used is left out. Otherwise
             it is an error.
         may_split: Whether a conversation may become several sequences of tokens.
+        divides: Whether one that is longer than a row continues in further sequences.
         is_old: Whether the run has the rule `misreads_chats` of `old_formats.py`.
     """
 
@@ -60,6 +62,7 @@ class Reading(NamedTuple):
     learns_last: bool = False
     drops_invalid: bool = False
     may_split: bool = True
+    divides: bool = True
     is_old: bool = False
 
     def reject(self, place: str, cause: object) -> Invalid:

@@ -144,15 +144,24 @@ def test_a_role_that_the_template_skips_is_said(open_chats, notes, role):
     quoted = f"m.content | tojson if m.role == '{role}' else m.content"
     open_chats(chats, template=TURNS.replace("m.content", quoted))
     assert "warning" not in str(notes)
-    open_chats(chats, template=TURNS.replace("messages", "messages[1:]"))
+    skips = TURNS.replace("messages", "messages[1:]")
+    with pytest.raises(DataError, match=r"1 of 1 .* leaves out.*`max_lost = 100 %`"):
+        open_chats(chats, template=skips)
+    open_chats(chats, "held_out = 0; max_lost = 100 %", template=skips)
     assert "the template leaves out" in str(notes)
 
 
 @pytest.mark.slow
-def test_held_out_copies_of_training_chats_are_said(open_chats, notes, tmp_path):
+def test_held_out_copies_are_not_evaluated(open_chats, notes, tmp_path):
     write_chats(tmp_path / "test.jsonl", [QA, make_turns("q", "b"), QA])
-    open_chats([QA, make_turns("q", "c")], 'held_out = "test.jsonl"')
+    chats, settings = [QA, make_turns("q", "c")], 'held_out = "test.jsonl"'
+    data = open_chats(chats, settings)
     assert "2 of 3 held-out conversations are also trained on" in notes[0]
+    assert list_runs(data.held_out()["y"], -100) == ["b<end>"]
+    data = open_chats(chats, f"{settings}; split = position")
+    assert len(list_runs(data.held_out()["y"], -100)) == 3
+    with pytest.raises(DataError, match=r"3 of 3 held-out .* also trained on"):
+        open_chats([QA, make_turns("q", "b")], settings)
 
 
 @pytest.mark.slow
@@ -223,7 +232,7 @@ def test_what_is_too_long_is_said_also_from_a_cache(open_chats, notes, tmp_path)
         for path in tmp_path.glob(".diamond/tokens/*.tokens") if is_corrupt else ():
             path.write_bytes(path.read_bytes()[::-1])
         notes.clear()
-        data = open_chats(chats, "held_out = 0; context = 24")
+        data = open_chats(chats, "held_out = 0; context = 24; long = cut")
         assert list_answers(data) == ["a<end>", "bbbb"]
         assert "1 of 3 conversations are longer" in notes[0]
         assert "left out" in notes[1]
@@ -235,7 +244,7 @@ def test_what_is_too_long_is_said_also_from_a_cache(open_chats, notes, tmp_path)
 @pytest.mark.slow
 def test_held_out_conversations_are_not_trained_on(open_chats, tmp_path):
     chats = [make_turns("q", f"{i:02}") for i in range(40)]
-    data = open_chats(chats, "held_out = 25 %")
+    data = open_chats(chats, "held_out = 25 %; split = position")
     held_out = list_runs(data.held_out()["y"], -100)
     assert len(held_out) == 10
     assert sorted(held_out + list_answers(data)) == [f"{i:02}<end>" for i in range(40)]
@@ -253,7 +262,8 @@ def test_a_missing_or_forgetful_template_is_said(open_chats, notes):
     assert list_answers(open_chats([QA], "template = plain", None)) == ["a<end>"]
     with pytest.raises(DataError, match=r"line 2: .* leaves out tool calls"):
         open_chats([QA, WITH_CALL], "template = plain")
-    open_chats([[SYSTEM, *QA]], template="{{ messages[1:] | join('', 'content') }}")
+    forgetful = "{{ messages[1:] | join('', 'content') }}"
+    open_chats([[SYSTEM, *QA]], "held_out = 0; max_lost = 100 %", forgetful)
     assert "the template leaves out" in notes[-3]
     assert "without an end token" in notes[-2]
 
@@ -306,9 +316,11 @@ def test_a_missing_base_is_named(tmp_path):
 def test_conversations_as_text_are_pointed_to_chats(tmp_path, notes):
     write_chats(tmp_path / "c.jsonl", [QA] * 9)
     (tmp_path / "c.txt").write_text('A book about {"messages": []}')
-    open_scheme_data(
-        load_text('data text { files = "c.*" }')[0], tmp_path, log=notes.append
-    )
+    scheme, _ = load_text('data text { files = "c.*" }')
+    with pytest.raises(DataError, match=r"c\.jsonl has conversations"):
+        open_scheme_data(scheme, tmp_path)
+    (tmp_path / "c.md").write_text("A longer book. " * 999)
+    open_scheme_data(scheme, tmp_path, log=notes.append)
     [note] = notes
     assert "c.jsonl has conversations" in note
 

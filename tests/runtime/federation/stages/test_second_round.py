@@ -58,7 +58,7 @@ def test_a_finished_run_counts_its_epochs_anew_on_other_chats(tmp_path, monkeypa
     assert (result.steps, result.best_step) == (8, 6)
     assert read_run(group.run_dir).step == 6
     assert group.coordinator.count("other data for 5 steps, up to step 8")
-    assert group.coordinator.count("hold out some that it has trained on")
+    assert not group.coordinator.count("hold out some that it has trained on")
     assert all("changed since this site last agreed" in x for x in group.shown[-2:])
 
 

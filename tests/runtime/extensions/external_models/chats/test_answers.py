@@ -3,16 +3,13 @@
 import csv
 import json
 import os
-from dataclasses import replace
 
 import pyarrow as pa
 import pytest
 
 import diamond
-from diamond.dsl.emit import emit_scheme
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
-from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.base.system.notes import WarningNote
 from diamond.runtime.core.data.dataset import CONTENTS_KEY
 from diamond.runtime.core.data.old_formats import FORMAT_3
@@ -25,7 +22,6 @@ from tests.helpers.chats import (
     make_turns,
     read_epoch,
     write_chats,
-    write_tokenizer,
 )
 
 QA = make_turns("q", "a")
@@ -49,29 +45,6 @@ NESTS = """{% for m in messages if m.role != 'tool' %}<go>{{ m.role }}
 def make_calls(text, *results):
     asks = {"role": "assistant", "content": text, "tool_calls": [CALL]}
     return [QA[0], asks, *({"role": "tool", "content": x} for x in results), QA[1]]
-
-
-@pytest.fixture
-def notes():
-    return []
-
-
-@pytest.fixture
-def open_chats(tmp_path, notes):
-    def open_(chats, template=TURNS, data="", context=256, train=(), **options):
-        notes.clear()
-        write_tokenizer(tmp_path / "base", template)
-        if chats:
-            write_chats(tmp_path / "c.jsonl", chats)
-        data += "" if "held_out" in data else "\nheld_out = 0"
-        scheme = load_text(f"""model transformer {{ context = {context} }}
-            data chats {{ files = "c.*"; batch = 1\n{data} }}
-            train {{ pretrained = "base" }}""")[0]
-        assert load_text(emit_scheme(scheme))[0] == scheme
-        scheme = replace(scheme, train=replace(scheme.train, **dict(train)))
-        return open_scheme_data(scheme, tmp_path, log=notes.append, **options)
-
-    return open_
 
 
 def list_warnings(notes):
@@ -120,7 +93,10 @@ def test_reasoning_moves_to_where_the_template_reads_it(key):
 def test_text_that_the_template_drops_is_counted(open_chats, notes):
     template = TURNS.replace("m.content", "m.content if not m.tool_calls")
     thinks = [QA[0], QA[1] | {"reasoning_content": "r"}]
-    open_chats([QA, thinks, make_calls("I look.", "7")], template)
+    chats = [QA, thinks, make_calls("I look.", "7")]
+    with pytest.raises(DataError, match=r"2 of 3 .* reasoning.*`max_lost = 100 %`"):
+        open_chats(chats, template)
+    open_chats(chats, template, "max_lost = 70 %")
     [warning] = list_warnings(notes)
     assert "2 of 3 conversations have an answer whose reasoning or other" in warning
 
@@ -131,12 +107,13 @@ def test_the_rows_of_one_conversation_count_as_one(open_chats, notes):
     chats = [make_turns("q", thought(i), "p", thought(i)) for i in range(8)]
     data = open_chats(chats, KEEPS_LAST, "held_out = 50 %")
     held_out = list_runs(data.held_out()["y"], -100)
-    assert len(held_out) == 8
+    assert len(held_out) == 10
     assert not {*held_out} & {*list_answers(data)}
     with pytest.raises(DataError, match="fewer than 9 distinct"):
         open_chats(chats, KEEPS_LAST, policies=[Policy(rows=9)])
     private = {"privacy": diamond.Private(epsilon=1.0, delta=1e-5, clip=1.0)}
-    assert open_chats(chats, KEEPS_LAST, train=private).num_examples == 8
+    data = open_chats(chats, KEEPS_LAST, "max_lost = 100 %", train=private)
+    assert data.num_examples == 8
     assert "8 of 8 conversations have an answer whose reasoning" in notes[0]
 
 
@@ -286,7 +263,8 @@ def test_a_run_of_format_3_keeps_its_tokens(open_chats, notes):
     chats += [[{"role": "developer", "content": "d"}, QA[0], QA[1] | {"masked": True}]]
     chats += [{"messages": QA, "label": False, "chat_template_kwargs": {"on": 1}}]
     chats += [make_turns("q", [{"type": "thinking", "text": "r" * 600}])]
-    settings = chats * 2, template, "held_out = 25 %", 1024
+    former = "held_out = 25 %; long = cut; split = position; max_lost = 100 %"
+    settings = chats * 2, template, former, 1024
     new = open_chats(*settings)  # The cache of this reading must not be used.
     data = open_chats(*settings, rules=FORMAT_3)
     # The release that wrote format 3 has computed this digest.
