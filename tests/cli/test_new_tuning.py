@@ -105,6 +105,7 @@ def test_slow_links_show_what_follows_the_steps_and_that_no_copy_arrives(call):
     write_tokenizer(Path("deep"))
     model = Transformer(layers=24, width=64, heads=2, vocabulary=512, context=64)
     Path("deep/config.json").write_text(json.dumps(build_config(model)))
+    write_chats(Path("my [1].jsonl"), [make_turns(f"{i:20}", "sky") for i in range(61)])
     code, out, err = new(call, "deep", "l4,0.01,1", "l4,0.01,1")
     assert code == 0, err
     explained = " ".join(call("explain", FILE)[1].split())
@@ -116,16 +117,41 @@ def test_slow_links_show_what_follows_the_steps_and_that_no_copy_arrives(call):
 
 def test_a_tight_card_gets_four_bits_and_then_shorter_rows(call):
     write_wide_model()
-    write_chats(
-        Path("my [1].jsonl"), [make_turns(str(i), "a" * 5000) for i in range(9)]
-    )
+    chats = [make_turns(*[str(i), "a" * 200] * 25) for i in range(9)]
+    write_chats(Path("my [1].jsonl"), chats)
     code, out, err = new(call, "wide", describe_card(2))
     assert code == 0, err
     scheme = diamond.load(FILE)
     assert scheme.train.adapt.base == "nf4" and "four bits" in out
     assert scheme.model.context < 8192
-    assert "from 8,192 tokens, and are too short for 9 conversations" in out
+    assert "from 8,192 tokens, and longer conversations continue in further" in out
     assert out.endswith(f"diamondc run {FILE}\n")
+
+
+def test_rows_are_not_shortened_at_the_cost_of_the_answers(call):
+    write_wide_model()
+    chats = [make_turns(str(i), "a" * 5000) for i in range(9)]
+    write_chats(Path("my [1].jsonl"), chats)
+    code, _, err = new(call, "wide", describe_card(2))
+    assert code == 1 and not Path("crew").exists()
+    assert re.search(r"needs .* for sequences of 8,192 .* 100 % of the answers", err)
+    assert "--max-lost 100" in err
+
+
+def test_a_few_long_answers_get_longer_rows_up_to_the_model_s_limit(call):
+    write_tokenizer(Path("tiny"))
+    config = build_config(Transformer(layers=1, vocabulary=512, context=2048))
+    Path("tiny/config.json").write_text(json.dumps(config))
+    short = [make_turns(str(i), "a") for i in range(200)]
+    write_chats(Path("my [1].jsonl"), [*short, make_turns("q", "a" * 3000)])
+    code, _, err = new(call, "tiny", "l4,20,100")
+    assert code and "rows of 2,048 tokens" in err and "--max-lost 100" in err
+    options = "--chats=my [1].jsonl", "--site=l4,20,100", "--max-lost=30"
+    code, out, err = call("new", "crew", "--model=tiny", *options)
+    assert code == 0, err
+    scheme = diamond.load(FILE)
+    assert (scheme.model.context, scheme.data.max_lost) == (2048, 0.3)
+    assert "lose 28.6 % of the answers' tokens" in out
 
 
 @pytest.mark.parametrize(("share", "quantizes"), [(0.85, False), (0.95, True)])
@@ -252,26 +278,22 @@ def test_more_data_gets_fewer_epochs():
 
 @pytest.mark.parametrize(
     ("count", "num_sites", "expected"),
-    [(2000, 2, (0.05, 1)), (100_000, 2, (0.001, 10)), (100_000, 1, (0.05, 10))],
+    [(2000, 2, (2000, 1)), (100_000, 2, (100, 10)), (100_000, 1, (2000, 10))],
 )
-def test_a_pipeline_holds_out_what_it_can_afford_to_evaluate(
-    count, num_sites, expected
-):
+def test_a_pipeline_evaluates_what_it_can_afford(count, num_sites, expected):
     model = BaseModel(
         path=Path(), folder="b", hub=None, num_parameters=1, format=None, max_context=8
     )
     chats = Conversations(Path(), "c", np.ones(count), None, False)
-    share = length.choose_held_out(chats, num_sites)
-    num_held_out = round(count * (share or 0.05))
-    rows = Length(8, count - num_held_out, 10, num_held_out, share)
+    most = length.choose_max_evaluated(chats, num_sites)
+    rows = Length(8, count - count // 20, 10, min(count // 20, most or 2000), most)
     machines = parse_machines(["l4,20,100"] * num_sites)
     text = Job(FILE, model, chats, machines, rows).render().text
-    held_out = re.search(r"held_out *= ([\d.]+)", text)
+    # A share that followed from the count would differ in the next project.
+    assert "held_out" not in text
+    stated = re.search(r"max_evaluated *= (\d+)", text)
     period = int(re.search(r"evaluate *= (\d+)", text)[1])
-    assert (
-        float(held_out[1]) if held_out else 0.05,
-        -(-rows.steps // period),
-    ) == expected
+    assert (int(stated[1]) if stated else 2000, -(-rows.steps // period)) == expected
 
 
 def load_machines(*sites):
@@ -333,7 +355,7 @@ def test_a_sheet_a_page_and_adapters_give_a_scheme(call, hub):
     settings = {"peft_type": "LORA", "r": 4, "lora_alpha": 8}
     Path("old/adapter_config.json").write_text(json.dumps(settings))
     Path("old/chat_template.jinja").write_bytes(PLAIN)
-    Path("a.csv").write_text("Question; Answer\n" + "red;sky\n" * 40)
+    Path("a.csv").write_text("Question; Answer\n" + "red;sky\nsky;red\n" * 20)
     options = "--chats=a.csv", "--start=old", "--site=GeForce RTX 3080,20,0.001"
     code, out, err = call("new", "crew", "--model=https://hf.co/owner/tiny", *options)
     assert code == 0, err

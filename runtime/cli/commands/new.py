@@ -98,6 +98,12 @@ address that they can reach."""
     help="Start from these adapters of --model, which `diamondc export --adapter` or "
     "`peft` has written. They are copied into the project.",
 )
+@click.option(
+    "--max-lost",
+    type=click.FloatRange(0, 100),
+    metavar="PERCENT",
+    help="The share of --chats that may be cut or left out, by default 10.",
+)
 def new(
     name: str,
     template: str,
@@ -106,6 +112,7 @@ def new(
     chats: str | None,
     fields: str | None,
     start: Path | None,
+    max_lost: float | None,
 ) -> None:
     """Write a new project, from a template or for fine-tuning a model.
 
@@ -117,8 +124,8 @@ def new(
     model's commit, takes its sequence length and its steps from the conversations, and
     has a pipeline stage for each GPU. No weights are downloaded. If the model is too
     large for the VRAM, its frozen weights are quantized to four bits, and then the
-    sequences are shortened. If it still does not fit, the command writes nothing, and
-    exits with 1.
+    sequences are shortened. If it still does not fit, or too much would be lost, the
+    command writes nothing, and exits with 1.
 
     A local model without --chats gets a draft, whose layout `diamondc plan` chooses.
     That needs only its config.json, unless the model has yet to be imported.
@@ -126,15 +133,19 @@ def new(
     scheme_name = _derive_scheme_name(name)
     directory = to_local_path(name)
     row = TEMPLATES[template]
-    if (fields or start) and not chats:
-        raise click.UsageError("--fields and --start need --chats")
+    if (fields or start or max_lost is not None) and not chats:
+        raise click.UsageError("--max-lost, --fields and --start need --chats")
     if model or sites or chats:
         if not model or not sites or template != "digits":
             raise click.UsageError(
-                "--model, --site and any --chats go together, without --template"
+                "--model, --site and any --chats go together, without --template; "
+                "write a site as CARD,UP,DOWN in Mbit/s, as in --site rtx4090,40,250"
             )
         file = directory / f"{scheme_name}.diamond"
-        _write_tuning(file, model, sites, chats=chats, fields=fields, start=start)
+        share = max_lost and max_lost / 100
+        _write_tuning(
+            file, model, sites, chats=chats, fields=fields, start=start, max_lost=share
+        )
         return
     files = render_project(template, scheme_name)
     _write_new_files(directory, files)
@@ -159,6 +170,7 @@ def _write_tuning(
     chats: str | None,
     fields: str | None,
     start: Path | None,
+    max_lost: float | None,
 ) -> None:
     """Writes the project of `--model`, and prints its summary and the next commands."""
     from diamond.runtime.base.console.progress import Progress, ProgressLines
@@ -177,7 +189,14 @@ def _write_tuning(
     if sys.stderr.isatty():
         progress = ProgressBar(sys.stderr)
     summary, commands = write_project(
-        file, model, chats_file, machines, progress, fields=names, start=start
+        file,
+        model,
+        chats_file,
+        machines,
+        progress,
+        fields=names,
+        start=start,
+        max_lost=max_lost,
     )
     click.echo(f"wrote {click.format_filename(file)}\n\n{summary}\n\nNext:")
     for command in commands:

@@ -2,8 +2,9 @@
 
 The sites are always the stages of one pipeline, since replicas would each need the
 conversations. If no cut fits, the frozen weights are rounded to four bits, and then
-the rows are halved. `plan` only offers such changes, but a new scheme has no settings
-of the user's to keep. For the same reason, the machines may change places.
+the rows are halved while they keep the answers. `plan` only offers such changes, but a
+new scheme has no settings of the user's to keep. For the same reason, the machines may
+change places.
 """
 
 from dataclasses import dataclass, replace
@@ -19,7 +20,7 @@ from diamond.runtime.assembly.estimates.calibration import find_machine
 from diamond.runtime.assembly.estimates.whole_run import WholeRun
 from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.cli.fine_tuning.job import Job
-from diamond.runtime.cli.fine_tuning.length import choose_length
+from diamond.runtime.cli.fine_tuning.length import ACCEPT_OPTION, choose_length
 from diamond.runtime.cli.fine_tuning.model import WEIGHT_BYTES
 from diamond.runtime.cli.fine_tuning.site_machines import (
     CPU,
@@ -28,6 +29,7 @@ from diamond.runtime.cli.fine_tuning.site_machines import (
     order_machines,
 )
 from diamond.runtime.core.data.dataset import no_log
+from diamond.runtime.extensions.external_models.chats.overflow import ShortRowsError
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.gpus import count_usable_bytes
 from diamond.runtime.tools.autoconfig import pipelines
@@ -178,10 +180,17 @@ def _shrink(job: Job, closest: Candidate, pricer: Pricer) -> Job:
     context = job.length.context // 2
     ways = _WAYS_OUT
     if may_fit and context >= SHORTEST_ROW:
-        if not job.model.has_fixed_context:
+        try:
             length = choose_length(job.chats, job.model, context, job.num_sites, no_log)
-            return replace(job, length=length)
-        ways = f"import it with `--length {context}`, {ways}"
+        except ShortRowsError as error:
+            ways = (
+                f"{error.overflow.describe()}, so shorten the conversations, accept "
+                f"the loss with {ACCEPT_OPTION}, {ways}"
+            )
+        else:
+            if not job.model.has_fixed_context:
+                return replace(job, length=length)
+            ways = f"import it with `--length {context}`, {ways}"
     raise InvalidSchemeError(
         "the model does not fit: even in four bits, the fullest site needs "
         f"{format_bytes(closest.memory)} for sequences of {job.length.context:,} "

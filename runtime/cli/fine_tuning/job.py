@@ -74,8 +74,10 @@ class Job:
             data.append(f"template = {name if name == 'plain' else _quote(name)}")
         if self.chats.drops_invalid:
             data.append("invalid = drop")
-        if length.held_out:
-            data.append(f"held_out = {length.held_out}")
+        if self.chats.max_lost is not None:
+            data.append(f"max_lost = {100 * self.chats.max_lost:g} %")
+        if length.max_evaluated:
+            data.append(f"max_evaluated = {length.max_evaluated}")
         period = self._space_evaluations(1)
         archive = min(2 * period, length.steps)
         if self.num_sites > 1:  # Only then do the held-out rows cross a link.

@@ -1,8 +1,8 @@
 """Chooses the sequence length, batch size and epochs from the training conversations.
 
 These are rules of thumb. A *row*, one sequence of a batch, holds nearly any
-conversation whole. Little data gets short rows and a small batch, so that the optimizer
-still takes many steps, and up to three epochs.
+conversation whole, and the others continue in further rows. Little data gets short rows
+and a small batch, so that the optimizer still takes many steps, and up to three epochs.
 """
 
 import glob
@@ -15,9 +15,11 @@ from pathlib import Path
 import numpy as np
 
 from diamond.dsl.vocabulary import Chats, Transformer
+from diamond.dsl.vocabulary.data import MAX_LOST
 from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.cli.fine_tuning.model import CONTEXT, BaseModel
 from diamond.runtime.cli.fine_tuning.site_machines import ROWS_PER_SITE
+from diamond.runtime.core.data.dataset import no_log
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.readers.records import (
     CSV_SUFFIXES,
@@ -26,6 +28,7 @@ from diamond.runtime.core.data.readers.records import (
 )
 from diamond.runtime.core.data.sampling import Integers
 from diamond.runtime.extensions.external_models.chats.dataset import (
+    ChatDataset,
     open_chats,
     read_model_files,
 )
@@ -35,6 +38,11 @@ from diamond.runtime.extensions.external_models.chats.fields import (
     is_plain_text,
 )
 from diamond.runtime.extensions.external_models.chats.files import Reading, find_layout
+from diamond.runtime.extensions.external_models.chats.overflow import (
+    ACCEPT_LOSS,
+    Overflow,
+    ShortRowsError,
+)
 from diamond.runtime.extensions.external_models.chats.template import (
     JSON_ERRORS,
     TEMPLATE_FILES,
@@ -47,12 +55,13 @@ from diamond.runtime.extensions.external_models.chats.tokens import (
 from diamond.runtime.failures import DataError, as_data_error
 
 MIN_CONTEXT = 128
-WHOLE_SHARE = 0.99  # A row is long enough for this share of the conversations.
+# A row is long enough for this share of the conversations, and of the answers' tokens.
+WHOLE_SHARE = 0.99
 EPOCH_STEPS = 40  # Rows and batches grow only while an epoch keeps so many steps.
 ENOUGH_STEPS = 500  # The data is repeated only to get nearer to so many steps.
 MAX_EPOCHS = 3
-MAX_UNUSABLE_SHARE = 0.1  # More conversations than this are not left out unasked.
-MAX_SENT_CHATS = 100  # A pipeline holds out no more, since they cross its links.
+MAX_SENT_CHATS = 100  # A pipeline evaluates no more, since they cross its links.
+ACCEPT_OPTION = "--max-lost 100"
 NUM_SAMPLED = 100  # So many records are searched for the names of the fields.
 
 
@@ -67,6 +76,7 @@ class Conversations:
         template: The value of `template`, or None for the model's own.
         drops_invalid: Whether some conversations cannot be used.
         fields: The value of `fields`, which is empty for a usual layout.
+        max_lost: The value of `max_lost`, or None for its default.
     """
 
     project: Path
@@ -75,6 +85,7 @@ class Conversations:
     template: str | None
     drops_invalid: bool
     fields: tuple[str, ...] = ()
+    max_lost: float | None = None
 
 
 @dataclass(frozen=True)
@@ -86,14 +97,16 @@ class Length:
         num_rows: The rows of an epoch.
         batch: The rows of a step.
         num_held_out: The rows of an evaluation.
-        held_out: The value of `held_out`, or None for its default.
+        max_evaluated: The value of `max_evaluated`, or None for its default.
+        overflow: What the rows lose, if they lose anything.
     """
 
     context: int
     num_rows: int
     batch: int
     num_held_out: int = 0
-    held_out: float | None = None
+    max_evaluated: int | None = None
+    overflow: Overflow | None = None
 
     @property
     def epochs(self) -> int:
@@ -114,6 +127,7 @@ def read_conversations(
     *,
     fields: tuple[str, ...] = (),
     start: str | None = None,
+    max_lost: float | None = None,
 ) -> Conversations:
     """Tokenizes a file of the project, or raises `DataError`.
 
@@ -136,8 +150,12 @@ def read_conversations(
         reading = Reading(fields=fields, drops_invalid=drops_invalid)
         encoder = ChatEncoder(files, model.max_context, reading)
         tokens = ChatTokens([project / name], encoder, project, note_progress)
-        lengths = tokens.lengths[tokens.lasts].astype(np.int64)
-        return Conversations(project, pattern, lengths, template, drops_invalid, fields)
+        # A conversation that is divided even now asks for the longest of its rows.
+        firsts = np.r_[0, tokens.lasts[:-1] + 1]
+        lengths = np.maximum.reduceat(tokens.lengths, firsts).astype(np.int64)
+        return Conversations(
+            project, pattern, lengths, template, drops_invalid, fields, max_lost
+        )
 
     try:
         return read(drops_invalid=False)
@@ -145,7 +163,7 @@ def read_conversations(
         chats = read(drops_invalid=True)
         total = sum(1 for _ in iter_records(project / name))
         num_unusable = total - len(chats.lengths)
-        if num_unusable > MAX_UNUSABLE_SHARE * total:
+        if num_unusable > (MAX_LOST if max_lost is None else max_lost) * total:
             raise DataError(
                 f"{num_unusable:,} of {total:,} conversations cannot be used, so fix "
                 f"or remove them; the first is {error}"
@@ -224,17 +242,67 @@ def choose_context(
     return min(context, model.max_context)
 
 
-def choose_held_out(chats: Conversations, num_sites: int) -> float | None:
-    """Returns the share of conversations to hold out, unless the default will do."""
-    share = float(f"{MAX_SENT_CHATS / len(chats.lengths):.2g}")
-    default = Chats(files=chats.pattern).held_out
-    return share if num_sites > 1 and share < float(default) else None
+def choose_max_evaluated(chats: Conversations, num_sites: int) -> int | None:
+    """Returns the most conversations to evaluate, unless the default will do.
+
+    A lower `held_out` would not do. It would follow from the size of the file, so a
+    later project with fewer conversations would hold out some that this one learns.
+    """
+    expected = len(chats.lengths) * float(Chats(files=chats.pattern).held_out)
+    return MAX_SENT_CHATS if num_sites > 1 and expected > MAX_SENT_CHATS else None
+
+
+def choose_first_length(
+    chats: Conversations, model: BaseModel, context: int, num_sites: int, note: NoteFn
+) -> Length:
+    """Calls `choose_length` with `context`, or with more if long answers need that.
+
+    Raises:
+        DataError: If too much is lost even with the longest rows.
+    """
+    if context < model.max_context:
+        trial = _open_rows(replace(chats, max_lost=1.0), model, context, 1, no_log)
+        context = min(trial.overflow.find_context(1 - WHOLE_SHARE), model.max_context)
+    try:
+        return choose_length(chats, model, context, num_sites, note)
+    except ShortRowsError as error:
+        if context < model.max_context:
+            longer = min(2 * context, model.max_context)
+            return choose_first_length(chats, model, longer, num_sites, note)
+        raise DataError(
+            f"{error.overflow.describe()}, and `new` gives this model no longer rows: "
+            f"shorten the conversations, or accept the loss with {ACCEPT_OPTION}"
+        ) from None
+    except DataError as error:
+        raise DataError(str(error).replace(ACCEPT_LOSS, ACCEPT_OPTION)) from None
 
 
 def choose_length(
     chats: Conversations, model: BaseModel, context: int, num_sites: int, note: NoteFn
 ) -> Length:
-    """Packs the conversations into rows, and returns the batch that suits them."""
+    """Packs the conversations into rows, and returns the batch that suits them.
+
+    Raises:
+        ShortRowsError: If rows of `context` tokens lose too much of the answers.
+    """
+    data = _open_rows(chats, model, context, num_sites, note)
+    num_rows = len(data.train_rows)
+    # With fewer rows than stages, some stage would be idle at all times.
+    batch = max(num_rows // EPOCH_STEPS, num_sites)
+    batch = min(batch, ROWS_PER_SITE * num_sites, num_rows)
+    return Length(
+        context,
+        num_rows,
+        batch,
+        num_held_out=len(data.held_out_rows),
+        max_evaluated=choose_max_evaluated(chats, num_sites),
+        overflow=data.overflow if data.overflow.find_context(0) > context else None,
+    )
+
+
+def _open_rows(
+    chats: Conversations, model: BaseModel, context: int, num_sites: int, note: NoteFn
+) -> ChatDataset:
     config = Chats(
         files=chats.pattern,
         batch=1,
@@ -242,9 +310,10 @@ def choose_length(
         pack=model.packs,
         template=chats.template,
         invalid="drop" if chats.drops_invalid else "refuse",
+        max_lost=chats.max_lost,
     )
-    if held_out := choose_held_out(chats, num_sites):
-        config = replace(config, held_out=held_out)
+    if max_evaluated := choose_max_evaluated(chats, num_sites):
+        config = replace(config, max_evaluated=max_evaluated)
     # Of a model, only the length of its rows and whether it packs them matter here.
     options = ReadOptions(
         chats.project,
@@ -252,9 +321,4 @@ def choose_length(
         pretrained=str(model.path.absolute()),
         log=note,
     )
-    data = open_chats(config, options)
-    num_rows = len(data.train_rows)
-    # With fewer rows than stages, some stage would be idle at all times.
-    batch = max(num_rows // EPOCH_STEPS, num_sites)
-    batch = min(batch, ROWS_PER_SITE * num_sites, num_rows)
-    return Length(context, num_rows, batch, len(data.held_out_rows), held_out)
+    return open_chats(config, options)

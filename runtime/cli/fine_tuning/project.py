@@ -35,6 +35,7 @@ def write_project(
     *,
     fields: tuple[str, ...] = (),
     start: Path | None = None,
+    max_lost: float | None = None,
 ) -> tuple[str, list[str]]:
     """Writes the scheme `file`, and returns its summary and the next commands.
 
@@ -76,17 +77,20 @@ def write_project(
                 note,
                 fields=fields,
                 start=earlier.folder if earlier else None,
+                max_lost=max_lost,
             )
             cards = list_cards(machines)
             context = length.choose_context(
                 chats, model, len(cards), is_on_cpu=CPU in cards
             )
-            rows = length.choose_length(chats, model, context, len(cards), note)
+            rows = length.choose_first_length(chats, model, context, len(cards), note)
         with progress.show_activity("planning"):
             job = Job(file, model, chats, machines, rows, adapters=earlier)
             fitted = fit.fit_job(job, note)
         _write_scheme(file, fitted.job.render(), undo)
-    return summary.describe_fit(fitted, context), summary.list_next_steps(fitted.job)
+    return summary.describe_fit(fitted, rows.context), summary.list_next_steps(
+        fitted.job
+    )
 
 
 def _write_scheme(file: Path, scheme: Source, undo: contextlib.ExitStack) -> None:

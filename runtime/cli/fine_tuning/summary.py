@@ -70,11 +70,12 @@ def _iter_changes(job: Job, wanted_context: int) -> Iterator[str]:
     if job.quantizes:
         yield "to fit, the frozen weights have four bits (nf4), which raises the loss"
     if job.length.context < wanted_context:
-        num_cut = int((job.chats.lengths > job.length.context).sum())
         yield (
-            f"to fit, the sequences were shortened from {wanted_context:,} tokens, and "
-            f"are too short for {format_count(num_cut, 'conversation')}"
+            f"to fit, the rows were shortened from {wanted_context:,} tokens, and "
+            "longer conversations continue in further rows"
         )
+    if overflow := job.length.overflow:
+        yield overflow.describe()
     if fields := job.chats.fields:
         yield f"the conversations are read from the fields {list(fields)!r}"
     if adapters := job.adapters:
