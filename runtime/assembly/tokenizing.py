@@ -33,6 +33,7 @@ from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.core.data.corpus import store, store_index
 from diamond.runtime.core.data.corpus.cases import report_cases
 from diamond.runtime.core.data.corpus.encoder import TextEncoder, read_vocabulary
+from diamond.runtime.core.data.corpus.markup import check_markup
 from diamond.runtime.core.data.corpus.sources import find_corpora, make_encoder
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.paths import stat_file
@@ -149,7 +150,7 @@ class _Writer:
             for key, names in [*shards.items()][part]
             if receipts.get(key, {}).get("stamp") != _make_key(*map(self._stat, names))
         }
-        self._write_shards(name, pending, encoder)
+        self._write_shards(name, pending, encoder, field)
         receipts |= self._read_receipts(name, {*pending, *shards.keys() - receipts})
         if not (num_missing := len(shards) - len(receipts)):
             out.write(f"{name}.shards/files", json.dumps([*shards.values()]).encode())
@@ -203,7 +204,11 @@ class _Writer:
         return receipts
 
     def _write_shards(
-        self, name: str, shards: dict[str, list[str]], encoder: TextEncoder
+        self,
+        name: str,
+        shards: dict[str, list[str]],
+        encoder: TextEncoder,
+        field: str | None,
     ) -> None:
         """Tokenizes shards into a store, and tells how far that has come."""
         total = sum(self._stat(x)[0] for names in shards.values() for x in names)
@@ -223,6 +228,8 @@ class _Writer:
             stamp = _make_key(*map(self._stat, names))
             map_in_background(self._fetch, names, NUM_THREADS)
             stamps = rule.stamp_sources(self._root / x for x in names)
+            # Of a bucket, only the files of single shards are ever at hand.
+            check_markup([*stamps], field, self._config)
             jobs.append(job := store.Job([*stamps], encoder, self._root, stamps))
             folder.mkdir(exist_ok=True)
             job.prepare(folder, threading.Event())

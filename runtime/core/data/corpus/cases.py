@@ -7,6 +7,7 @@ from diamond.dsl.vocabulary.data import Text
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.corpus import store
+from diamond.runtime.core.data.corpus.markup import MARKUP_PROBLEMS
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.failures import DataError
 
@@ -47,15 +48,7 @@ def report_cases(
     if case := cases.get("invalid"):
         count = format_count(case[0], "broken record")
         log(as_warning(f"left out {count} (first: {case[1]}, {case[2]})"))
-    problems = {
-        "chats": "has conversations, which `data text` learns as JSON, with braces and "
-        "quotes: use `data chats`",
-        "markup": "is learned as it is written, with its quotes and commas: if it has "
-        "records, name the field that has their text, as in `field = content`",
-    }
-    if config.separator is None:
-        needs = "`separator`" if config.tokenizer else "`tokenizer` and `separator`"
-        problems["record"] = f"has documents that run into each other: set {needs}"
+    problems = {} if config.markup == "learn" else MARKUP_PROBLEMS
     for kind, problem in problems.items():
         if case := cases.get(kind):
             log(as_warning(f"{case[1]} {problem}"))

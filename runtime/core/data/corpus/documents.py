@@ -70,7 +70,7 @@ def has_records(path: Path, field: str | None) -> bool:
         return True
     with open_stream(path) as stream:
         head = stream.read(HEAD_BYTES)
-    # Conversations without such a field are read as they are written, with a warning.
+    # Conversations without such a field count as markup (`markup.py`).
     if suffix in LINES_SUFFIXES and not _CHAT.match(head):
         return True
     if suffix not in MARKUP_SUFFIXES and not _OBJECT.match(head):
@@ -194,11 +194,17 @@ def read_plain(
             line += text.count(b"\n")
             yield Passage(text)
     notes = [("bytes", problem)] if problem else []
-    if _CHAT.match(head):
-        notes.append(("chats", ""))
-    elif _OBJECT.match(head) or records.get_suffix(path) in MARKUP_SUFFIXES:
-        notes.append(("markup", ""))
+    if markup := find_markup(path, head):
+        notes.append((markup, ""))
     yield Passage(b"", True, notes=tuple(notes))
+
+
+def find_markup(path: Path, head: bytes) -> str | None:
+    """Returns "chats" or "markup" for a file that begins like JSON or CSV."""
+    if _CHAT.match(head):
+        return "chats"
+    is_markup = _OBJECT.match(head) or records.get_suffix(path) in MARKUP_SUFFIXES
+    return "markup" if is_markup else None
 
 
 def cut_passages(stream: io.BufferedIOBase) -> Iterator[bytes]:

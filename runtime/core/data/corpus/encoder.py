@@ -24,6 +24,7 @@ from diamond.runtime.core.data.paths import find_file
 from diamond.runtime.failures import DataError, as_data_error
 
 BYTE_VOCAB_SIZE = 256
+BETWEEN = "between"  # The settings lack this key if nothing is between records.
 # This number is part of the store's keys. Raise it whenever a change of the code gives
 # other tokens, batches or counts for the same files.
 FORMAT = 1
@@ -137,11 +138,13 @@ class TextEncoder:
         how: str,
         is_old: bool = True,
         splits: bool = False,
+        has_blank_lines: bool = False,
     ) -> None:
         """Takes the function that reads a file, and a text `how` that identifies it.
 
         Unless `is_old`, each document begins with the tokenizer's first tokens. With
-        `splits`, each separator in a text begins a document too.
+        `splits`, each separator in a text begins a document too. `has_blank_lines`
+        says that `read` ends each record with one.
         """
         self._vocabulary, self._read = vocabulary, read
         self.key = f"text {FORMAT} {vocabulary.digest} {vocabulary.separator} {how}"
@@ -159,7 +162,9 @@ class TextEncoder:
             "split_files": self._splits,
             "dtype": self.dtype.str,
         }
-        self.key += "" if is_old else repr(self.settings)
+        if has_blank_lines:
+            self.settings[BETWEEN] = "blank_line"
+        self.key += "" if is_old and not has_blank_lines else repr(self.settings)
 
     def encode_files(self, paths: Sequence[Path], skip: int) -> Generator[Encoded]:
         """Yields the files' batches, except for the first `skip`."""

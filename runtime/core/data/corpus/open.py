@@ -34,6 +34,7 @@ from diamond.runtime.core.data.corpus.default_text import (
 from diamond.runtime.core.data.corpus.encoder import Vocabulary, read_vocabulary
 from diamond.runtime.core.data.corpus.first_start import warn_of_long_start
 from diamond.runtime.core.data.corpus.held_out import check_length
+from diamond.runtime.core.data.corpus.markup import check_markup
 from diamond.runtime.core.data.corpus.order import Weight
 from diamond.runtime.core.data.corpus.places import SourcePlaces
 from diamond.runtime.core.data.corpus.read_ahead import read_windows
@@ -215,6 +216,7 @@ def _open_files(
         shards = remote_shards.describe_shards(spans, options, has_tokenizer)
     else:
         inputs = [find_input(path, vocabulary, options) for path in paths]
+        check_markup([x for x in inputs if isinstance(x, Path)], field, config)
         shards = store.load_shards(inputs, encoder, root, log, announce)
         spans = [span for span in inputs if isinstance(span, TokenSpan)]
     if spans and (separator := vocabulary.separator) is not None:

@@ -83,6 +83,7 @@ def make_encoder(
 ) -> TextEncoder:
     """Returns the encoder of one source. `is_old` is the rule `omits_first_tokens`."""
     drops = config.invalid == "drop"
+    has_blank_lines = vocabulary.separator is None and config.between != "nothing"
 
     def read(path: Path) -> Iterator[documents.Passage]:
         if token_files.has_index(path) and (span := token_files.find_tokens(path)):
@@ -91,6 +92,7 @@ def make_encoder(
             whole = documents.read_records(
                 path, field or documents.DEFAULT_FIELD, drops
             )
+            whole = map(_add_blank_line, whole) if has_blank_lines else whole
             return whole if is_old else (part for x in whole for part in cut_record(x))
         needs_utf8 = vocabulary.tokenizer is not None
         return documents.read_plain(
@@ -98,4 +100,14 @@ def make_encoder(
         )
 
     how = repr((field, drops))
-    return TextEncoder(vocabulary, read, how, is_old, config.split_files)
+    return TextEncoder(
+        vocabulary, read, how, is_old, config.split_files, has_blank_lines
+    )
+
+
+def _add_blank_line(passage: documents.Passage) -> documents.Passage:
+    """Ends a record's text with a blank line, which parts it from the next."""
+    if not passage.is_last or passage.tokens:
+        return passage
+    text = passage.text.removesuffix(b"\n").removesuffix(b"\n")
+    return passage._replace(text=text + b"\n\n")

@@ -17,7 +17,7 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import escape_text
 from diamond.runtime.base.storage.untrusted_json import check_count, parse_json
 from diamond.runtime.core.data.corpus import token_files
-from diamond.runtime.core.data.corpus.encoder import TextEncoder
+from diamond.runtime.core.data.corpus.encoder import BETWEEN, TextEncoder
 from diamond.runtime.core.data.corpus.sequence import Summary, TokenSequence, TokenSpan
 from diamond.runtime.core.data.corpus.store import Record, Shard, Tally, add_case
 from diamond.runtime.core.data.paths import find_file
@@ -49,7 +49,11 @@ def parse_index(data: bytes, name: object, encoder: TextEncoder) -> Any:
         index = parse_json(data)
         if (number := check_count(index["format"])) != FORMAT:
             raise DataError(f"{name} has the format {number}: upgrade diamondc")
-        for key, value in encoder.settings.items():
+        settings = {BETWEEN: "nothing"} | encoder.settings
+        index.setdefault(BETWEEN, "nothing")
+        if "record" not in index["cases"]:  # Plain files have nothing between them.
+            del settings[BETWEEN]
+        for key, value in settings.items():
             if index[key] != value:
                 raise DataError(
                     f"{name} was tokenized with other settings: its `{key}` is "

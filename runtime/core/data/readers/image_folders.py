@@ -16,6 +16,15 @@ from diamond.runtime.failures import DataError
 
 # Pillow can write or identify these formats, but cannot decode them.
 UNREADABLE_FORMATS = ("BUFR", "GRIB", "HDF5", "MPEG", "PALM", "PDF")
+# Files with these extensions often lie among images, and are none.
+SIDE_FILES = {
+    *(".txt", ".md", ".csv", ".tsv", ".json", ".jsonl", ".xml", ".yaml", ".yml"),
+    *(".html", ".log", ".db", ".ini", ".xmp", ".aae"),
+}
+_UNREADABLE = (
+    "whose extension is not one that Pillow reads: convert them to JPEG or PNG"
+)
+_LOOSE = "which is outside the directories of the classes: move them there"
 # This pattern finds the name of a split, also within `seg_train`, `training_set` or
 # `val2017`.
 _SPLIT = r"(?i)(?:.*[\W_])?(?:{})(?:set|data)?(?:[\W_\d].*)?"
@@ -26,16 +35,20 @@ HELD_OUT_SPLIT = re.compile(
 
 
 def list_images(
-    root: Path, name: str, log: LogFn, rules: Rules = CURRENT
+    root: Path, name: str, log: LogFn, rules: Rules = CURRENT, max_lost: float = 1.0
 ) -> tuple[list[Path], list[str]]:
     """Returns the sorted images in the subdirectories of `name`, and their classes.
 
     Raises:
-        DataError: If there are none, or the subdirectories are splits.
+        DataError: If there are none, the subdirectories are splits, or more than the
+            share `max_lost` would be skipped.
     """
     directory = root / name
     found = find_files(root, f"{glob.escape(name)}/*/**/*")
     paths = select_images(found, directory, log, rules)
+    visible = _select_visible(found, directory, rules)
+    unreadable = _list_unreadable(visible, paths)
+    _check_skipped(unreadable, len(paths), max_lost, _UNREADABLE)
     if not paths:
         raise DataError(
             f"{directory} has no images: expected one subdirectory per class"
@@ -43,6 +56,7 @@ def list_images(
     if loose := select_images(
         sorted(filter(Path.is_file, directory.iterdir())), directory, rules=rules
     ):
+        _check_skipped([*loose, *unreadable], len(paths), max_lost, _LOOSE)
         log(
             f"skipping {format_count(len(loose), 'image')} outside the directories of "
             f"the classes, such as {loose[0]}"
@@ -69,6 +83,30 @@ def list_images(
                 "class, merge their directories"
             )
     return paths, classes
+
+
+def _select_visible(paths: Sequence[Path], directory: Path, rules: Rules) -> list[Path]:
+    hides = old_formats.is_hidden if rules.reads_raw_images else is_hidden
+    return [p for p in paths if not any(map(hides, p.relative_to(directory).parts))]
+
+
+def _list_unreadable(paths: Sequence[Path], images: Sequence[Path]) -> list[Path]:
+    """Returns the files that may be images, but are not among `images`."""
+    known = {*images}
+    others = [x for x in paths if x not in known and x.suffix.lower() not in SIDE_FILES]
+    # A file beside an image of its name is a label, or another copy of the photo.
+    stems = {image.with_suffix("") for image in images} if others else set()
+    return [path for path in others if path.with_suffix("") not in stems]
+
+
+def _check_skipped(
+    skipped: Sequence[Path], num_kept: int, max_lost: float, advice: str
+) -> None:
+    if len(skipped) > max_lost * (total := len(skipped) + num_kept):
+        raise DataError(
+            f"{len(skipped):,} of {total:,} images would be skipped, such as "
+            f"{skipped[0]}, {advice}, or accept the loss with `max_lost = 100 %`"
+        )
 
 
 def _refuse_splits(directory: str, names: Sequence[str], *, is_nested: bool) -> None:
@@ -108,8 +146,7 @@ def select_images(
     # instead of being silently skipped.
     formats = Image.registered_extensions()
     suffixes = {ext for ext, name in formats.items() if name not in UNREADABLE_FORMATS}
-    hides = old_formats.is_hidden if rules.reads_raw_images else is_hidden
-    visible = [p for p in paths if not any(map(hides, p.relative_to(directory).parts))]
+    visible = _select_visible(paths, directory, rules)
     if skipped := [path for path in visible if path.suffix.lower() not in suffixes]:
         log(
             f"skipping {format_count(len(skipped), 'file')} without an image "

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from diamond.dsl.diagnostics.wording import did_you_mean
-from diamond.dsl.vocabulary.data import Augmentation, Flip, Images
+from diamond.dsl.vocabulary.data import Augmentation, Flip, Images, get_max_lost
 from diamond.dsl.vocabulary.partition import Files
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.caches import rule, seals
@@ -117,9 +117,12 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
     """
     root, log, rules = options.root, options.log, options.rules
     framing = options.framing or Framing(tuple(config.size))
-    paths, class_of_image = list_images(root, config.files, log, rules)
+    max_lost = get_max_lost(config)
+    paths, class_of_image = list_images(root, config.files, log, rules, max_lost)
     if isinstance(config.held_out, str):
-        more_paths, more_classes = list_images(root, config.held_out, log, rules)
+        more_paths, more_classes = list_images(
+            root, config.held_out, log, rules, max_lost
+        )
         _check_held_out(config, paths, class_of_image, more_paths, more_classes)
         rows = np.arange(len(paths) + len(more_paths))
         train_rows, held_out_rows = np.split(rows, [len(paths)])

@@ -47,6 +47,19 @@ def test_other_files_are_left_out(root: Path) -> None:
     assert notes[0].startswith("skipping 1 file without an image extension")
 
 
+@pytest.mark.parametrize("name", ["cat/{}.HEIC", "cat/{}", "{}.png"])
+def test_the_loss_of_over_a_tenth_must_be_written_down(root, name):
+    for number in range(20):  # Labels and second copies are no loss.
+        for suffix in ("xml", "dng") * (number % 2):
+            (root / f"photos/dog/{number:02}.{suffix}").touch()
+    for number in range(3):
+        assert open_data(TERM, ReadOptions(root)).num_examples == 20
+        (root / "photos" / name.format(number)).touch()
+    with pytest.raises(DataError, match=r"3 of 23 images .*`max_lost = 100 %`"):
+        open_data(TERM, ReadOptions(root))
+    assert open_data(replace(TERM, max_lost=0.2), ReadOptions(root)).num_examples == 20
+
+
 def test_enlarging_is_noted_once(root: Path) -> None:
     notes: list[str] = []
     open_data(replace(TERM, size=(12, 17)), ReadOptions(root, log=notes.append))

@@ -23,8 +23,20 @@ def open_file(root, name, data, **settings):
 @pytest.mark.parametrize("name", FORMS)
 def test_only_the_text_of_records_is_learned(tmp_path, name):
     data, notes = open_file(tmp_path, name, FORMS[name])
-    assert bytes(list_tokens(data)).decode() == "".join(x["text"] for x in RECORDS)
-    assert "run into each other: set `tokenizer` and `separator`" in notes[-1]
+    assert bytes(list_tokens(data)).decode() == "".join(
+        x["text"] + "\n" for x in RECORDS
+    )
+    assert "warning" not in str(notes)
+
+
+@pytest.mark.parametrize(
+    ("between", "expected"), [(None, b"a\n\nb\n\nc\n\n"), ("nothing", b"ab\nc\n\n")]
+)
+def test_a_blank_line_parts_records_without_a_separator(tmp_path, between, expected):
+    lines = write_lines("a", "", "b\n", "c\n\n")
+    open_file(tmp_path, "a.jsonl", lines, field="content")  # This fills the cache.
+    data, _ = open_file(tmp_path, "a.jsonl", lines, field="content", between=between)
+    assert bytes(list_tokens(data)) == expected
 
 
 @pytest.fixture
@@ -79,7 +91,7 @@ def test_a_broken_record_is_refused_with_its_place(tmp_path, line, cause):
     with pytest.raises(DataError, match=rf"a\.jsonl, line 3: .*{cause}"):
         open_file(tmp_path, "a.jsonl", lines)
     data, notes = open_file(tmp_path, "a.jsonl", lines, invalid="drop")
-    assert bytes(list_tokens(data)) == b"good"
+    assert bytes(list_tokens(data)) == b"good\n\n"
     assert "left out 1 broken record (first: " in notes[0]
 
 
@@ -90,10 +102,8 @@ def test_another_field_is_pointed_out(tmp_path, field, advice):
     line = json.dumps({field: "some text"})
     with pytest.raises(DataError, match=f"only `{field}`: .*{advice}"):
         open_file(tmp_path, "a.jsonl", line, field="text")
-    # Other JSON may be a document in a corpus of source code.
-    data, [note] = open_file(tmp_path, "a.json", line)
-    assert bytes(list_tokens(data)).decode() == line
-    assert advice.replace("NAME", field) in note
+    with pytest.raises(DataError, match=advice.replace("NAME", field)):
+        open_file(tmp_path, "a.json", line)
 
 
 @pytest.mark.parametrize(
@@ -110,11 +120,23 @@ def test_a_damaged_shard_is_not_learned_as_plain_text(tmp_path, name, data, mess
         open_file(tmp_path, name, data, field="text" if "json" in name else None)
 
 
-@pytest.mark.parametrize("text", ['["a", "list"]', '{"text": "Save", "id": 1}'])
-def test_other_json_is_learned_whole_with_a_warning(tmp_path, text):
-    data, [note] = open_file(tmp_path, "a.json", text)
-    assert bytes(list_tokens(data)).decode() == text
-    assert "is learned as it is written" in note
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.json", '["a", "list"]'),
+        ("a.json", '{"text": "Save", "id": 1}'),
+        ("a.csv", 'id,body\n1,"Well, yes"\n'),
+    ],
+)
+def test_markup_is_learned_only_if_it_is_rare_or_wanted(tmp_path, name, text):
+    with pytest.raises(DataError, match=r"as it is written.*`markup = learn`"):
+        open_file(tmp_path, name, text)
+    data, notes = open_file(tmp_path, name, text, markup="learn")
+    assert (bytes(list_tokens(data)).decode(), notes) == (text, [])
+    # A corpus of source code has some such files.
+    (tmp_path / "a.py").write_text("x = 1\n" * 50)
+    open_text(Text(2, "a.*", held_out=0), ReadOptions(tmp_path, log=notes.append), 2)
+    assert "is learned as it is written" in notes[0]
 
 
 def test_the_loss_of_most_records_must_be_written_down(tmp_path):
