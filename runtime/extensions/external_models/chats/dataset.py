@@ -42,7 +42,10 @@ from diamond.runtime.core.data.sampling import (
     make_permutation,
 )
 from diamond.runtime.extensions.external_models.chats.files import Reading
-from diamond.runtime.extensions.external_models.chats.held_out import split_chats
+from diamond.runtime.extensions.external_models.chats.held_out import (
+    drop_trained,
+    split_chats,
+)
 from diamond.runtime.extensions.external_models.chats.overflow import Overflow
 from diamond.runtime.extensions.external_models.chats.template import (
     CHATML,
@@ -241,22 +244,7 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
         source = other = read(paths_to_train)
         train, held_out = split_chats(source.keys, config.held_out, config, log)
     is_trained = _find_trained(source, train, other, held_out)
-    if is_trained.any():
-        fact = (
-            f"{is_trained.sum():,} of {len(held_out):,} held-out conversations are "
-            "also trained on"
-        )
-        if config.split == "position":
-            log(
-                as_warning(
-                    f"{fact}, so the held-out loss is too low: remove the duplicates"
-                )
-            )
-        elif is_trained.all():
-            raise DataError(f"{fact}: hold out others, or set `held_out = 0`")
-        else:
-            log(f"{fact}, and so are not evaluated")
-            held_out = held_out[~is_trained]
+    held_out = drop_trained(held_out, is_trained, config, log)
     # Several conversations share a row only if the model stops attention at a
     # separator, as the built-in transformer and most imported models do. The built-in
     # one's learned position embeddings rule it out, since they would not start anew

@@ -14,6 +14,7 @@ import numpy as np
 
 from diamond.dsl.vocabulary import Chats
 from diamond.dsl.vocabulary.data import get_max_lost
+from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.dataset import LogFn
 from diamond.runtime.core.data.sampling import Integers, split_held_out
 from diamond.runtime.extensions.external_models.chats.files import INSTRUCTIONS, Chat
@@ -74,3 +75,28 @@ def split_chats(
     # The surplus is not trained on, since a smaller file would hold it out later.
     lowest = np.argsort(keys[held_out], kind="stable")[: config.max_evaluated]
     return np.flatnonzero(~is_held_out), np.sort(held_out[lowest])
+
+
+def drop_trained(
+    held_out: Integers, is_trained: Any, config: Chats, log: LogFn
+) -> Integers:
+    """Returns the held-out conversations without those whose tokens are trained on.
+
+    Raises:
+        DataError: If files of held-out conversations have no others.
+    """
+    if not is_trained.any():
+        return held_out
+    fact = (
+        f"{is_trained.sum():,} of {len(held_out):,} held-out conversations are also "
+        "trained on"
+    )
+    if config.split != "position":
+        if not is_trained.all():
+            log(f"{fact}, and so are not evaluated")
+            return np.asarray(held_out[~is_trained])
+        # A fraction has no copies, so there the tokenizer makes them all alike.
+        if isinstance(config.held_out, str):
+            raise DataError(f"{fact}: hold out others, or set `held_out = 0`")
+    log(as_warning(f"{fact}, so the held-out loss is too low: remove the duplicates"))
+    return held_out

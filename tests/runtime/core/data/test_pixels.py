@@ -167,7 +167,7 @@ def test_a_directory_is_held_out(tmp_path):
 def test_doubtful_classes_are_reported(tmp_path, folders, held_out, note):
     fill(tmp_path, *folders)
     notes = []
-    open_folder(tmp_path, notes.append, held_out=held_out)
+    open_folder(tmp_path, notes.append, held_out=held_out, max_lost=0.5)
     assert note in "\n".join(notes)
 
 

@@ -107,7 +107,7 @@ def test_served_sites_send_neither_chats_nor_a_tokenizer(tmp_path, monkeypatch):
         "consistency = local(every = 2)",
         steps=4,
         model="transformer { layers = 1; width = 16; heads = 2; context = 64 }",
-        data="""chats { files = "{site}.jsonl"; partition = files; held_out = 20 %
+        data="""chats { files = "{site}.jsonl"; partition = files; held_out = 40 %
             tokenizer = "base/tokenizer.json"; template = "own.jinja" }""",
     )
     study = Consortium(tmp_path, text, monkeypatch)
@@ -128,7 +128,7 @@ def test_served_sites_send_neither_chats_nor_a_tokenizer(tmp_path, monkeypatch):
 
 def test_sites_show_their_start_and_return_large_blocks(tmp_path, monkeypatch):
     text = """model transformer { context = 64 }
-        data chats { files = "{site}.jsonl"; partition = files; held_out = 20 % }
+        data chats { files = "{site}.jsonl"; partition = files; held_out = 40 % }
         train { pretrained = "base"; adapt = lora(rank = 1); steps = 4 }
         mesh { site = 2 }
         replicas over site { consistency = local(every = 2) }"""

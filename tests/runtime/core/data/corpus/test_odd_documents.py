@@ -52,7 +52,7 @@ def read(root, template="^ $A", rules=CURRENT, separator="|", **settings):
         ({"template": "^ ~ $A |"}, "^~a|^~^b|^~long\ntext||"),
         ({"template": "$A ~"}, "a|^b|long\ntext||"),
         ({"template": "| $A"}, "a|^b|long\ntext||"),
-        ({"separator": None}, "^a^b^long\ntext"),
+        ({"separator": None}, "^a\n\n^b\n\n^long\ntext"),
         ({"rules": FORMAT_4}, "a|^b|long\ntext||"),
     ],
     ids=range(6),

@@ -71,8 +71,8 @@ def test_a_saved_data_set_is_read_once(tmp_path, read, files):
     for name in ("data-00000-of-00001", "cache-64f8f79771c2837a_00000_of_00002"):
         write_arrow(tmp_path / f"saved/{name}.arrow", text=["one page"] * 3)
     (tmp_path / "saved/state.json").write_text("{}")
-    assert bytes(list_tokens(read(files))) == b"one page" * 3
-    assert len(list_tokens(read("saved/*.arrow", old_format=4))) == 48
+    assert bytes(list_tokens(read(files))) == b"one page\n\n" * 3
+    assert len(list_tokens(read("saved/*.arrow", old_format=4))) == 60
 
 
 def test_a_column_of_tokens_gets_the_end_tokens_that_it_lacks(tmp_path, read):
