@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.vocabulary.data import Arrays, Table
+from diamond.dsl.vocabulary.data import Arrays, Chats, Images, Table, Text
 from diamond.dsl.vocabulary.evaluation import Best, Patience, has_direction
 from diamond.dsl.vocabulary.parallelism import Expert, Population
 from diamond.dsl.vocabulary.queries.regime import find_regime
@@ -25,6 +25,15 @@ def _find_former_values(term: object, scheme: Scheme) -> dict[str, Any]:
         case Table() | Arrays() if find_regime(scheme.model).has_gradients:
             is_scaled = isinstance(term, Table) and term.scale != "none"
             return {"read_as": "fp32"} if is_scaled or is_fp64 else {}
+        case Chats():
+            return {"long": "cut", "max_lost": 1.0, "split": "position"}
+        case Images():
+            return {"max_lost": 1.0}
+        case Text() if (
+            term.files or term.sources or not isinstance(term.held_out, int | float)
+        ):
+            between = {"between": "nothing"} if term.separator is None else {}
+            return {"markup": "learn", **between}
         case Expert():
             return {"capacity": 1.25}
         case Best() | Patience() | Population() if not has_direction(term.metric):
