@@ -355,7 +355,7 @@ def test_a_sheet_a_page_and_adapters_give_a_scheme(call, hub):
     settings = {"peft_type": "LORA", "r": 4, "lora_alpha": 8}
     Path("old/adapter_config.json").write_text(json.dumps(settings))
     Path("old/chat_template.jinja").write_bytes(PLAIN)
-    Path("a.csv").write_text("Question; Answer\n" + "red;sky\nsky;red\n" * 20)
+    Path("a.csv").write_text("Question; Answer\n" + "sky;red\n" * 40)
     options = "--chats=a.csv", "--start=old", "--site=GeForce RTX 3080,20,0.001"
     code, out, err = call("new", "crew", "--model=https://hf.co/owner/tiny", *options)
     assert code == 0, err

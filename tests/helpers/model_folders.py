@@ -13,7 +13,10 @@ from diamond.dsl.emit import emit_scheme
 from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
 
 WORDS = ["user", "bot", "<end>", "red", "blue", "rose", "sky", "?"]
-CHAT_DATA = 'chats { files = "c.jsonl"; batch = 2; held_out = 0.4; pack = false }'
+# A split by position is exact, so tests can count their rows and steps.
+CHAT_DATA = """chats {
+    files = "c.jsonl"; batch = 2; held_out = 0.4; split = position; pack = false
+}"""
 LLAMA = {
     "model_type": "llama",
     "vocab_size": 10,

@@ -1,5 +1,6 @@
 """Served stages go on with other data, or start from the adapters of another run."""
 
+import re
 import shutil
 from functools import partial
 from unittest import mock
@@ -58,8 +59,19 @@ def test_a_finished_run_counts_its_epochs_anew_on_other_chats(tmp_path, monkeypa
     assert (result.steps, result.best_step) == (8, 6)
     assert read_run(group.run_dir).step == 6
     assert group.coordinator.count("other data for 5 steps, up to step 8")
-    assert not group.coordinator.count("hold out some that it has trained on")
+    assert group.coordinator.count("hold out some that it has trained on")
     assert all("changed since this site last agreed" in x for x in group.shown[-2:])
+
+
+@pytest.mark.slow
+def test_a_split_by_content_needs_no_warning_in_a_second_round(tmp_path, monkeypatch):
+    group = open_group(tmp_path, monkeypatch, "adapt = lora(rank = 1); steps = 1 epoch")
+    group.text = re.sub(r"(split *= )position", r"\1content", group.text)
+    give_chats(group, 10)
+    assert group.train().steps == 4
+    give_chats(group, 15)
+    assert group.train(may_change=True).steps > 4
+    assert not group.coordinator.count("hold out some that it has trained on")
 
 
 @pytest.mark.slow
