@@ -43,7 +43,8 @@ SCHEMES = {
         }""",
     "tuning": f"""
         model transformer {{ context = 256 }}
-        data chats {{ files = "{job.CHATS}"; batch = 1; held_out = 0.1 }}
+        data chats {{ files = "{job.CHATS}"; batch = 1; held_out = 0.1
+          split = position; long = cut }}
         train {{
           pretrained = "{job.BASE}"; adapt = lora(rank = 16, base = nf4)
           optimizer = adamw(lr = warmup_cosine(peak = 3e-4, warmup = 10))

@@ -18,7 +18,7 @@ from benchmarks.fine_tuning import job
 
 SCHEME = """
 model transformer {{ context = 128 }}
-data chats {{ files = "chats.jsonl"; batch = 1; held_out = 20 % }}
+data chats {{ files = "chats.jsonl"; batch = 1; held_out = 20 %; split = position }}
 train {{
   pretrained = "{pretrained}"; adapt = lora(rank = 8{base})
   optimizer = adamw(lr = 1e-3); steps = 12; precision = fp32

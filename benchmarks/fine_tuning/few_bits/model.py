@@ -33,7 +33,8 @@ Weights = dict[str, jax.Array]  # These are some of one block's arrays, by their
 PEAK_RATE = 3e-4
 SCHEME = f"""
 model transformer {{ context = 256 }}
-data chats {{ files = "{job.CHATS}"; batch = 1; held_out = 0.1 }}
+data chats {{ files = "{job.CHATS}"; batch = 1; held_out = 0.1
+  split = position; long = cut }}
 train {{ pretrained = "{job.BASE}"; adapt = lora(rank = 16, base = nf4) }}
 mesh {{ site = 3 }}
 parallelism {{ pipeline(microbatches = 1) over site }}

@@ -253,3 +253,23 @@ def test_a_run_keeps_its_place_from_its_text_to_a_store_that_grows(monkeypatch):
     np.testing.assert_equal(data.held_out(), first.held_out())
     for step in range(3, 20):
         np.testing.assert_equal(data.batch_at(step), text.batch_at(step))
+
+
+def test_a_store_knows_what_is_between_its_records():
+    def load_bytes(settings):
+        Path("s.diamond").write_text(f"data text {{ {settings}; held_out = 0 }}")
+        return diamond.load("s.diamond")
+
+    Path("web/e.jsonl").write_text(to_lines("long " * 99))
+    load_bytes(f"{TEXT}; between = nothing")
+    CliRunner().invoke(tokenize, ["s.diamond", "--out=out"], catch_exceptions=False)
+    with pytest.raises(DataError, match='its `between` is "nothing", not "blank_line"'):
+        diamond.open_data(load_bytes(STORE), ".")
+    data = diamond.open_data(load_bytes(f"{STORE}; between = nothing"), ".")
+    assert bytes(list_tokens(data)).startswith(b"b 0b 1")
+
+
+def test_markup_is_not_tokenized_unasked():
+    Path("web/e.csv").write_text("id,body\n1,a\n")
+    with pytest.raises(DataError, match="`markup = learn`"):
+        call()

@@ -120,4 +120,4 @@ def test_served_sites_adapt_a_chat_model_one_conversation_a_row(tmp_path, monkey
         write_tokenizer(base, template, make_tokenizer())
     monkeypatch.chdir(tmp_path)
     assert study.train().steps == 4
-    assert read_booking(study.site_dir(1)).sampling["rows of site 1"] == 32
+    assert read_booking(study.site_dir(1)).sampling["rows of site 1"] == 35
