@@ -126,9 +126,9 @@ class Text(Term):
     mark, and may be compressed with gzip, bzip2, xz or Zstandard. In JSON Lines,
     Parquet and Arrow, each record is a document. The same holds for other JSON and for
     CSV if `field` is set, or if their records have a field `text`. Records without text
-    are left out and counted. If that is most of them, it needs `invalid = drop`. Other
-    JSON and CSV count as plain files, as in a corpus of source code. If they are more
-    than a tenth of a source, that needs `markup = learn`.
+    are left out and counted, and at most `max_lost` may lack the field or have null.
+    Other JSON and CSV count as plain files, as in a corpus of source code. If they are
+    more than a tenth of a source, that needs `markup = learn`.
 
     A pattern may list names, as `{web,code}/*.txt` does, or have a range such as
     `{00..99}`. It may also be a prefix of Megatron's, or a folder of `save_to_disk`.
@@ -202,6 +202,7 @@ class Text(Term):
         default=None,
         choices=("blank_line", "nothing"),
     )
+    max_lost: float | None = _max_lost_arg("the records that may lack their text")
 
 
 @record
@@ -637,7 +638,7 @@ class Images(Term):
 Data = Digits | Text | Arrays | Table | Images | Chats | PluginData
 
 
-def get_max_lost(source: Chats | Images) -> float:
+def get_max_lost(source: Chats | Images | Text) -> float:
     """Returns the share of a source's data that may be lost."""
     return MAX_LOST if source.max_lost is None else source.max_lost
 

@@ -137,7 +137,7 @@ def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
 
 
 def keep_former_defaults(
-    scheme: Scheme, run_dir: Path | None, peers: Peers, note: LogFn
+    scheme: Scheme, parts: UserParts, run_dir: Path | None, peers: Peers, note: LogFn
 ) -> tuple[Scheme, dict[str, Any]]:
     """Returns a scheme with the defaults that the run in `run_dir` began under.
 
@@ -146,7 +146,9 @@ def keep_former_defaults(
     if run_dir is None:
         return scheme, {}
     began_in = peers.run_on_first(RunDirectory(run_dir).find_first_format)
-    stated = former_defaults.state_former_defaults(scheme, began_in)
+    stated = former_defaults.state_former_defaults(
+        scheme, began_in, has_own_model=parts.model is not None
+    )
     if stated != scheme:
         note(former_defaults.describe_kept(scheme))
     # A later start may need the former trust in the network, even if this one does not.

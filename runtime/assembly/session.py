@@ -147,7 +147,7 @@ def open_session(
     rules = loading.keep_old_shards(scheme, run_dir, peers, rules)
     options = replace(reading, root=root, log=note, rules=rules)
     scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
-    scheme, marker = loading.keep_former_defaults(scheme, run_dir, peers, note)
+    scheme, marker = loading.keep_former_defaults(scheme, parts, run_dir, peers, note)
     scheme = keep_best_of_stop(scheme)
     network_trust.check_peers(scheme, peers, policies, run_dir)
     place = None

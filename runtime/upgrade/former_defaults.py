@@ -11,6 +11,7 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.data import Arrays, Chats, Images, Table, Text
 from diamond.dsl.vocabulary.evaluation import Best, Patience, has_direction
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert, Population
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.scheme import Scheme
@@ -33,16 +34,20 @@ def _find_former_values(term: object, scheme: Scheme) -> dict[str, Any]:
             term.files or term.sources or not isinstance(term.held_out, int | float)
         ):
             between = {"between": "nothing"} if term.separator is None else {}
-            return {"markup": "learn", **between}
-        case Expert():
+            return {"markup": "learn", "max_lost": 1.0, **between}
+        case Expert() if isinstance(scheme.model, Transformer):
             return {"capacity": 1.25}
         case Best() | Patience() | Population() if not has_direction(term.metric):
             return {"better": "higher"}
     return {}
 
 
-def state_former_defaults(scheme: Scheme, began_in: int | None) -> Scheme:
+def state_former_defaults(
+    scheme: Scheme, began_in: int | None, *, has_own_model: bool = False
+) -> Scheme:
     """Returns a scheme as a run understands it that began in the format `began_in`.
+
+    `has_own_model` says that a model from Python takes the place of the scheme's.
 
     Example:
         >>> scheme = Scheme("old", data=Table("t.csv", scale="standard"))
@@ -51,7 +56,9 @@ def state_former_defaults(scheme: Scheme, began_in: int | None) -> Scheme:
     """
     if began_in is None or began_in > LAST_FORMAT:
         return scheme
-    return _change_settings(scheme, lambda own, former: former if own is None else own)
+    run = replace(scheme, model=None) if has_own_model else scheme
+    stated = _change_settings(run, lambda own, former: former if own is None else own)
+    return replace(stated, model=scheme.model)
 
 
 def state_former_trust(scheme: Scheme, began_in: int | None) -> Scheme:
@@ -78,7 +85,7 @@ def describe_kept(scheme: Scheme) -> str:
     """Tells which settings `state_former_defaults` adds to a scheme."""
     strategies = (clause.strategy for clause in scheme.parallelism)
     settings = dict.fromkeys(
-        f"`{name} = {value}`"
+        f"{name} = {value}"
         for term in (scheme.data, scheme.train.keep, scheme.train.stop, *strategies)
         for name, value in _find_former_values(term, scheme).items()
         if getattr(term, name) is None

@@ -5,8 +5,10 @@ from pathlib import Path
 
 import pytest
 
+import diamond
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.checkpoints.manifest import read_manifest
+from diamond.runtime.upgrade.former_defaults import state_former_defaults
 from tests.releases.expected import assert_has, read_lines
 
 RELEASE = "a5aef68bb"
@@ -51,3 +53,12 @@ def test_a_sweep_keeps_its_default(copy_trials, call_json):
     command = "sweep", "tiny.diamond", "--out=sweeps", "--trials=3", "--format=json"
     assert_has(*call_json(*command), expected["resumed"])
     assert len([*Path("sweeps").glob("*/journal.jsonl")]) == 1
+
+
+def test_an_own_model_gets_no_capacity_which_it_would_refuse():
+    scheme = diamond.loads("""
+        model transformer { experts = 4 }; data text { }
+        mesh { lane = 2 }; parallelism { expert over lane }
+    """)
+    assert state_former_defaults(scheme, 7) != scheme
+    assert state_former_defaults(scheme, 7, has_own_model=True) == scheme

@@ -188,10 +188,12 @@ def upgrade_meta(saved: Meta, number: int) -> Meta:
         stored = load_stored(saved["scheme"])
     except SchemeError:  # Whoever needs the scheme reports that.
         return saved
-    stated = former_defaults.state_former_defaults(stored, number)
+    before, fields = _describe_fields(stored), read_strings(saved, "fields")
+    stated = former_defaults.state_former_defaults(
+        stored, number, has_own_model=fields.get("model") != before["model"]
+    )
     if stated == stored:
         return saved
-    before, fields = _describe_fields(stored), read_strings(saved, "fields")
     for name, text in _describe_fields(stated).items():
         # A user's dataset or model takes the place of the scheme's in the fields.
         if fields.get(name) == before[name]:

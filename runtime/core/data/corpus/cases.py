@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.dsl.vocabulary.data import Text
+from diamond.dsl.vocabulary.data import Text, get_max_lost
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.corpus import store
@@ -27,24 +27,25 @@ def report_cases(
     their form, as between a question and its answer, and attention is not cut at all.
 
     Raises:
-        DataError: If most records have no text, unless the scheme accepts that.
+        DataError: If more than `max_lost` of the records lack their text.
     """
     log, cases = options.log, store.merge_tallies(shards)
     if case := cases.get("bytes"):
         count = format_count(case[0], "file")
         log(f"{case[1]}{case[2]}; training on the raw bytes of {count} of this kind")
-    if case := cases.get("empty"):
-        total = case[0] + cases.get("record", (0,))[0]
-        fact = f"left out {case[0]:,} of {total:,} records without text"
-        note = f"{fact} (first: {case[1]}, {case[2]})"
-        # If most records lack text, they probably have it in another field.
-        if 2 * case[0] > total and config.invalid != "drop":
-            raise DataError(
-                f"{case[0]:,} of {total:,} records have no text (first: {case[1]}, "
-                f"{case[2]}): name the `field` that has it, or set `invalid = drop` to "
-                "leave them out"
-            )
-        log(note)
+    total = sum(cases.get(kind, (0,))[0] for kind in ("record", "empty", "lacking"))
+    # An empty text is no loss, whereas a missing one is probably in another field.
+    if (case := cases.get("lacking")) and case[0] > get_max_lost(config) * total:
+        raise DataError(
+            f"{case[0]:,} of {total:,} records have no text (first: {case[1]}, "
+            f"{case[2]}): name the `field` that has it, or accept the loss with "
+            "`max_lost = 100 %`"
+        )
+    if blank := [x for kind, x in cases.items() if kind in ("lacking", "empty")]:
+        log(
+            f"left out {sum(x[0] for x in blank):,} of {total:,} records without text "
+            f"(first: {blank[0][1]}, {blank[0][2]})"
+        )
     if case := cases.get("invalid"):
         count = format_count(case[0], "broken record")
         log(as_warning(f"left out {count} (first: {case[1]}, {case[2]})"))

@@ -112,7 +112,8 @@ def read_records(path: Path, field: str, drops_invalid: bool) -> Iterator[Passag
         if isinstance(text, list):
             yield Passage(b"", True, place, (("record", place),), text)
         elif not text or text.isspace():
-            yield Passage(b"", notes=(("empty", place),))
+            kind = "lacking" if record.get(field) is None else "empty"
+            yield Passage(b"", notes=((kind, place),))
         elif len(text) <= MAX_RECORD_BYTES:
             yield Passage(text, True, place, (("record", place),))
         else:

@@ -61,7 +61,7 @@ def test_a_separator_follows_each_record_with_text(
     )
     lines = write_lines("a\nb", "", None, " \n", "b", "a", "a") + '{"id": 1}'
     for _ in ("encoded", "stored"):
-        data, notes = open_file(tmp_path, "a.jsonl", lines, **settings)
+        data, notes = open_file(tmp_path, "a.jsonl", lines, max_lost=0.25, **settings)
         assert (list_tokens(data), data.separator) == ([1, 2, 0, 2, 0, 1, 0, 1, 0], 0)
         assert notes == [
             f"left out 4 of 8 records without text (first: {tmp_path}/a.jsonl, line 2)"
@@ -139,11 +139,11 @@ def test_markup_is_learned_only_if_it_is_rare_or_wanted(tmp_path, name, text):
     assert "is learned as it is written" in notes[0]
 
 
-def test_the_loss_of_most_records_must_be_written_down(tmp_path):
-    lines = '{"text": "some text"}\n' + write_lines("a", "b")
-    with pytest.raises(
-        DataError, match=r"2 of 3 records have no text .*invalid = drop"
-    ):
-        open_file(tmp_path, "a.jsonl", lines)
-    _, notes = open_file(tmp_path, "a.jsonl", lines, invalid="drop")
-    assert notes[0].startswith("left out 2 of 3 records without text")
+def test_records_that_lack_their_text_must_be_written_down(tmp_path):
+    lines = '{"text": "some text"}\n' * 8
+    with pytest.raises(DataError, match=r"2 of 10 records have no text .*max_lost"):
+        open_file(tmp_path, "a.jsonl", lines + write_lines("a", "b"))
+    _, notes = open_file(tmp_path, "a.jsonl", lines + '{"text": ""}\n' * 12)
+    assert notes[0].startswith("left out 12 of 20 records without text")
+    _, notes = open_file(tmp_path, "a.jsonl", lines + write_lines("a", "b"), max_lost=1)
+    assert notes[0].startswith("left out 2 of 10 records without text")
