@@ -14,6 +14,7 @@ from diamond.runtime.assembly.network_trust import check_peers
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.base.processes.peers import CoordinatedPeers
+from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS
 from diamond.runtime.failures import SetupError
 from tests.runtime.base.processes.stores import Texts, in_threads
 
@@ -76,12 +77,13 @@ def test_one_sites_own_policy_stops_all():
 @pytest.mark.parametrize(("number", "is_trusted"), [(7, True), (8, False)])
 def test_an_earlier_run_keeps_its_trust(tmp_path, number, is_trusted):
     def resume(scheme, peers):
-        _, marker = keep_former_defaults(scheme, tmp_path, peers, print)
+        _, marker = keep_former_defaults(scheme, NO_USER_PARTS, tmp_path, peers, print)
         assert bool(marker) == is_trusted  # It outlasts the earlier checkpoints.
         check_peers(scheme, peers, (), tmp_path)
 
     (tmp_path / "inputs.json").write_text(json.dumps({"format": number}))
-    assert any(list_refusals(SCHEMES["policy"], resume)) != is_trusted
+    _, refusal = list_refusals(SCHEMES["policy"], resume)
+    assert not refusal if is_trusted else "trusted_network" in refusal
     distrusting = SCHEMES["policy"] + "hardware { trusted_network = false }"
     assert all(list_refusals(distrusting, lambda *x: check_peers(*x, (), tmp_path)))
 
