@@ -31,10 +31,13 @@ from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.program_cache import close_cache_if_protected
 from diamond.runtime.base.storage.run_layout import (
     INPUTS_FILE,
+    INPUTS_ID,
     MAX_INPUTS_BYTES,
     STAGE,
     RunDirectory,
+    format_inputs_name,
     format_step_name,
+    make_inputs_id,
     split_checkpoint,
 )
 from diamond.runtime.base.storage.sites import (
@@ -95,6 +98,7 @@ class TrainedRun(NamedTuple):
         has_user_loss: Whether a Python function overrode the scheme's loss.
         other_members: For an ensemble, the tensors of all members but the first.
         narrow: The frozen parameters that are in bf16 or packed, with any packing.
+        inputs_file: The file in `directory` that has the preprocessing of `step`.
     """
 
     directory: Path
@@ -104,29 +108,32 @@ class TrainedRun(NamedTuple):
     has_user_loss: bool
     other_members: tuple[Weights, ...] = ()
     narrow: Mapping[str, Packing | None] = {}
+    inputs_file: str = INPUTS_FILE
 
     def read_preprocessing(
-        self, name: str = INPUTS_FILE, *, is_required: bool = True
+        self, name: str | None = None, *, is_required: bool = True
     ) -> dict[str, Any]:
         """Reads saved preprocessing state, such as the tokenizer or column means.
 
         Args:
-            name: Name of the JSON file in the run directory.
+            name: Name of the JSON file in the run directory, if not `inputs_file`.
             is_required: If false, a missing file counts as empty.
 
         Raises:
             SetupError: If the file is missing or corrupt.
         """
+        name = name or self.inputs_file
         if not (is_required or (self.directory / name).exists()):
             return {}
         try:
             data = files.read_regular(self.directory, name, MAX_INPUTS_BYTES)
-            return check_type(dict, parse_json(data))
+            inputs = check_type(dict, parse_json(data))
         except (OSError, ValueError, TypeError) as error:
             raise SetupError(
                 f"{self.directory / name} cannot be read: {format_reason(error)}; "
                 "restart the run to regenerate it"
             ) from error
+        return {key: value for key, value in inputs.items() if key != INPUTS_ID}
 
 
 def read_run(
@@ -189,8 +196,9 @@ def read_run(
         )
     check_option_support([Option.READING], meta["fields"]["engine"], SetupError)
     scheme = read_saved_scheme(meta, run_dir)
+    inputs_file = INPUTS_FILE
     if named_step is not None:
-        _warn_of_later_inputs(reader, step, run_dir)
+        inputs_file = _find_inputs_file(reader, step, run)
     elif scheme.train.keep is not None:
         steps = [saved for saved in reader.all_steps() if saved < step] + [step]
         evaluations = read_evaluations(run.metrics, steps)
@@ -223,7 +231,16 @@ def read_run(
         own |= {k: x[()] for k, x in own.items() if not defers or is_adapter_param(k)}
     narrow = find_narrow(reader, step, tensors)
     has_user_loss = meta["fields"]["train.loss"] != format_term(scheme.train.loss)
-    return TrainedRun(run_dir, scheme, step, tensors, has_user_loss, (*others,), narrow)
+    return TrainedRun(
+        directory=run_dir,
+        scheme=scheme,
+        step=step,
+        tensors=tensors,
+        has_user_loss=has_user_loss,
+        other_members=(*others,),
+        narrow=narrow,
+        inputs_file=inputs_file,
+    )
 
 
 def _choose_directory(run: RunDirectory, named_step: int | None) -> RunDirectory:
@@ -243,16 +260,22 @@ def _choose_directory(run: RunDirectory, named_step: int | None) -> RunDirectory
     return run.final_model
 
 
-def _warn_of_later_inputs(reader: CheckpointReader, step: int, run_dir: Path) -> None:
-    """Warns if the run's only copy of the preprocessing may not be that of `step`."""
+def _find_inputs_file(reader: CheckpointReader, step: int, run: RunDirectory) -> str:
+    """Returns the file with a step's preprocessing, or else the latest, and warns."""
     latest = reader.metadata(reader.all_steps()[-1])
-    if measures_differently(reader.metadata(step), latest, run_dir):
+    if not measures_differently(reader.metadata(step), latest, run.path):
+        return INPUTS_FILE
+    name = format_inputs_name(make_inputs_id(run.peek_at_meta(step)))
+    if (run.path / name).exists():
+        return name
+    if (run.path / INPUTS_FILE).exists():  # Some data needs no preprocessing.
         warn_user(
-            f"the data or the loss has changed since step {step}, and {run_dir} keeps "
+            f"the data or the loss has changed since step {step}, and {run.path} keeps "
             "only the latest preprocessing, such as the tokenizer or the columns' "
             "means: if that has changed too, use --branch-from with the original "
             f"scheme and data and train.steps={step}, and read the new run"
         )
+    return INPUTS_FILE
 
 
 def build_model(

@@ -13,6 +13,7 @@ audit.jsonl     there, who agreed to what, and all that has left
 presence.json   while `serve` or `join` runs, who is connected or waits
 masks.json      whether a served run is masked, and at a site the code of all sites
 inputs.json     preprocessing and pretrained-model files, for inference and export
+inputs-*.json   that file as it was before the data or the loss changed
 imported/       the files of a model that is a graph, without its weights
 checkpoints/    saved training states
 blocks/         checksums of the blocks read from large data files
@@ -24,7 +25,9 @@ student-*/      nested runs that distill an ensemble
 """
 
 import contextlib
+import hashlib
 import json
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -55,6 +58,11 @@ INPUTS_FILE = "inputs.json"
 # A model that learns by sums has the names of its columns under this key, both in that
 # file and in the summary of its data that a site sends to the coordinator.
 COLUMNS = "columns"
+# That file also says which checkpoints it belongs to, by their `make_inputs_id`.
+INPUTS_ID = "inputs_id"
+REPLACED_INPUTS = re.compile(r"inputs-[0-9a-f]{16}\.json")
+# The settings that shape the preprocessing begin so, as do the digests of the data.
+_PREPROCESSING_FIELDS = ("data", "model", "train.loss")
 PIN_FILE = "pretrained.json"
 # A sweep keeps its journal beside the run directories of its numbered trials.
 JOURNAL_FILE, TRIAL_PREFIX = "journal.jsonl", "trial-"
@@ -108,6 +116,22 @@ def parse_step_name(name: str) -> int | None:
     if digits.isdecimal() and name == format_step_name(int(digits)):
         return int(digits)
     return None
+
+
+def make_inputs_id(meta: Mapping[str, Any]) -> str:
+    """Returns a digest of what decides a checkpoint's preprocessing.
+
+    `meta` must be as it is stored, since a migration would change the digest.
+    """
+    fields = meta.get("fields", {})
+    deciding = {k: x for k, x in fields.items() if k.startswith(_PREPROCESSING_FIELDS)}
+    text = json.dumps(deciding, sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def format_inputs_name(inputs_id: str) -> str:
+    """Returns the name under which a replaced `inputs.json` is kept."""
+    return f"inputs-{inputs_id}.json"
 
 
 def split_checkpoint(path: Path) -> tuple[Path, int | None]:
@@ -270,9 +294,16 @@ class RunDirectory:
             files.write_atomic(self.path, RUN_INFO_FILE, text.encode())
 
     def write_inputs(
-        self, inputs: Mapping[str, Any], model_files: Mapping[str, bytes] | None = None
+        self,
+        inputs: Mapping[str, Any],
+        model_files: Mapping[str, bytes] | None = None,
+        *,
+        meta: Mapping[str, Any] | None = None,
     ) -> None:
         """Saves `Session.inputs` and `Session.model_files`, unless they are empty.
+
+        `meta` is the metadata of the checkpoints that go with them. If it is given, the
+        inputs of other data are kept, since earlier checkpoints may still need them.
 
         Raises:
             SetupError: If writing fails.
@@ -289,9 +320,24 @@ class RunDirectory:
                 for name in MAX_FILE_BYTES.keys() - model_files.keys():
                     (folder / name).unlink(missing_ok=True)
         if inputs:
-            text = json.dumps(inputs) + "\n"
             with wrap_os_errors(f"{self.path / INPUTS_FILE} cannot be written"):
+                if meta is not None:
+                    inputs = {**inputs, INPUTS_ID: make_inputs_id(meta)}
+                    self._keep_replaced_inputs(inputs[INPUTS_ID])
+                text = json.dumps(inputs) + "\n"
                 files.write_atomic(self.path, INPUTS_FILE, text.encode())
+
+    def _keep_replaced_inputs(self, new_id: str) -> None:
+        """Copies `inputs.json` aside, if it says that it belongs to other data."""
+        if not (self.path / INPUTS_FILE).is_file(follow_symlinks=False):
+            return
+        # A damaged file has nothing to keep, whereas an error of the disk may pass.
+        with contextlib.suppress(ValueError, KeyError, TypeError):
+            data = files.read_regular(self.path, INPUTS_FILE, MAX_INPUTS_BYTES)
+            old_id = parse_json(data)[INPUTS_ID]
+            name = format_inputs_name(old_id)
+            if old_id != new_id and REPLACED_INPUTS.fullmatch(name):
+                files.write_atomic(self.path, name, data)
 
     def student_dir(self, step: int) -> Path:
         """Returns the run directory for distilling the ensemble saved at `step`."""

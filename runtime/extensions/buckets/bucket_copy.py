@@ -31,6 +31,7 @@ from diamond.runtime.base.storage.run_layout import (
     CRASH_FILE,
     EVENTS_FILE,
     MANIFEST_FILE,
+    REPLACED_INPUTS,
     RUN_INFO_FILE,
     SENT_RECORD_FILE,
     parse_step_name,
@@ -68,6 +69,7 @@ _EARLY_FILES = {CRASH_FILE, EVENTS_FILE}
 _OWN_FILE = re.compile(
     r"(crash|inputs|masks|presence|pretrained|privacy|run|sent|site)\.json"
     r"|(audit|events|journal|metrics)\.jsonl"
+    rf"|{REPLACED_INPUTS.pattern}"
 )
 
 

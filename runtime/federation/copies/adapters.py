@@ -19,7 +19,11 @@ import numpy as np
 
 from diamond.runtime.actors.messages import DTYPES, Array, Message
 from diamond.runtime.base.storage import files
-from diamond.runtime.base.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
+from diamond.runtime.base.storage.run_layout import (
+    INPUTS_FILE,
+    INPUTS_ID,
+    MAX_INPUTS_BYTES,
+)
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.base.weights.lazy import Deferred
 from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
@@ -45,7 +49,7 @@ from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.results import get_model_step
 
 # These inputs are paths on one machine, which no other one should learn or follow.
-_LOCAL_KEYS = ORIGIN_KEY, IMPORTED_KEY
+_LOCAL_KEYS = ORIGIN_KEY, IMPORTED_KEY, INPUTS_ID
 
 
 def pack_adapters(spec: PipelineSpec, step: int, spool: Spool) -> Sequence[Array]:

@@ -159,7 +159,7 @@ class CopyStore:
         session = self._spec.session
         if inputs is not None:
             all_inputs = complete_inputs(self._spec, inputs, tokenizer)
-            self._run.write_inputs(all_inputs, session.model_files)
+            self._run.write_inputs(all_inputs, session.model_files, meta=self.meta)
 
     def verify(self, checkpoint: CheckpointId) -> bool:
         """Returns whether a copy is intact, and sets a damaged one aside."""

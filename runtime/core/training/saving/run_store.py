@@ -229,14 +229,16 @@ class RunStore:
     def write_inputs(self) -> None:
         """Saves the data's preprocessing for `predict`, at the first call only.
 
-        The run has one copy of it, which `predict` applies to the latest checkpoint. A
-        resumed run may preprocess differently, so call this method only once the latest
-        checkpoint was trained with the present preprocessing.
+        `predict` applies the newest copy of it to the latest checkpoint. A resumed run
+        may preprocess differently, so call this method only once the latest checkpoint
+        was trained with the present preprocessing.
         """
         if not self._has_saved_inputs:
             self._has_saved_inputs = True
             self._write_peers.run_on_first(
-                lambda: self.run.write_inputs(self.inputs, self.model_files)
+                lambda: self.run.write_inputs(
+                    self.inputs, self.model_files, meta=self.meta
+                )
             )
 
     def record_frozen(self, state: Any) -> None:

@@ -40,6 +40,7 @@ def hand_over_replica(spec: ReplicaSpec, handover: Handover, run: RunDirectory) 
             models.append(model)
         store.write_model(step, take_medians(models), step)
         doubts = gateway.record.doubts
-        run.write_inputs(handover.read_inputs() | ({DOUBTS: doubts} if doubts else {}))
+        inputs = handover.read_inputs() | ({DOUBTS: doubts} if doubts else {})
+        run.write_inputs(inputs, meta=spec.meta)
 
     handover.run(collect, lambda: store.read_model(step) or ())

@@ -1,7 +1,7 @@
 """Checkpoints that are kept for good, and new runs that branch from them."""
 
+import json
 import shutil
-import warnings
 
 import pytest
 
@@ -86,16 +86,35 @@ def test_a_branch_is_not_resumed_in_place_of_another_run_s(first, tmp_path):
     assert run(tmp_path / "branch", "train.steps=10", branch_from=first / step).steps
 
 
-def test_a_step_from_before_a_change_of_the_data_is_read_with_a_warning(tmp_path):
-    for steps, scale in (2, 1), (4, 1), (6, 1000):
-        rows = "".join(f"{scale * i},{i % 2}\n" for i in range(40))
-        (tmp_path / f"{scale}.csv").write_text(f"x,y\n{rows}")
-        scheme, _ = load_text(
-            f'data table {{ files = "{scale}.csv"; target = y; batch = 4 }}\n'
-            f"model mlp {{ width = 4 }}; train {{ steps = {steps}; archive = 2 }}"
-        )
-        diamond.run(scheme, tmp_path / "run", root=tmp_path, change=True)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            read_run(tmp_path / "run/checkpoints/step-00000002")
-        assert any("preprocessing" in str(x.message) for x in caught) == (scale > 1)
+def train_on_scale(root, scale, steps, batch=4):
+    rows = "".join(f"{scale * i},{i % 2}\n" for i in range(40))
+    (root / f"{scale}.csv").write_text(f"x,y\n{rows}")
+    scheme, _ = load_text(
+        f'data table {{ files = "{scale}.csv"; target = y; batch = {batch}\n'
+        "scale = standard }\n"
+        f"model mlp {{ width = 4 }}; train {{ steps = {steps}; archive = 2 }}"
+    )
+    diamond.run(scheme, root / "run", root=root, change=True)
+
+
+def test_each_step_predicts_as_it_did_before_a_change_of_the_data(tmp_path):
+    def predict(step):
+        checkpoint = tmp_path / f"run/checkpoints/step-{step:08}"
+        return diamond.predict(checkpoint, tmp_path / "1.csv")["probabilities"].tolist()
+
+    expected = {}
+    for step, scale, batch in (2, 1, 4), (4, 1, 8), (6, 1000, 4), (8, 7, 4), (10, 1, 4):
+        train_on_scale(tmp_path, scale, step, batch)
+        expected[step] = predict(step)
+        assert {x: predict(x) for x in expected} == expected
+
+
+def test_a_step_whose_preprocessing_was_not_kept_is_read_with_a_warning(tmp_path):
+    train_on_scale(tmp_path, 1, steps=2)
+    checkpoint = tmp_path / "run/checkpoints/step-00000002"
+    # Earlier releases do not say in this file which data it describes.
+    inputs = read_run(checkpoint).read_preprocessing()
+    (tmp_path / "run/inputs.json").write_text(json.dumps(inputs))
+    train_on_scale(tmp_path, 1000, steps=4)
+    with pytest.warns(UserWarning, match="only the latest preprocessing"):
+        read_run(checkpoint)

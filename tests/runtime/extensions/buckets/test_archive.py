@@ -1,5 +1,7 @@
 """Checkpoints that are kept for good, and branches from them, in a bucket."""
 
+import json
+
 import numpy as np
 import pytest
 
@@ -38,3 +40,11 @@ def test_a_run_branches_from_one_folder_of_a_bucket_into_another(memory):
     x = np.ones((1, 8, 8, 1))
     early, late = (diamond.predict(y, x)["probabilities"] for y in (checkpoint, URL))
     assert not np.array_equal(early, late)
+
+
+def test_the_preprocessing_of_former_data_stays_in_the_bucket(memory):
+    for mean in (1, 2):
+        with open_run(to_run_path(URL), "tiny") as run:
+            run.write_inputs({"mean": mean}, meta={"fields": {"data": str(mean)}})
+    [kept] = open_to_read(URL).glob("inputs-*.json")
+    assert json.loads(kept.read_text())["mean"] == 1
