@@ -140,11 +140,9 @@ class StreamedStore(CheckpointStore):
     Attributes:
         values: Yields each other name with its array, in any order. The caller sets it
             before each save.
-        kept_steps: The steps that are exempt from rotation.
     """
 
     values: Iterable[tuple[str, Any]]
-    kept_steps: Collection[int] = ()
 
     def __init__(
         self,
@@ -159,9 +157,6 @@ class StreamedStore(CheckpointStore):
         # A digest of the values would be known only once they have been written.
         name = f"frozen-{hashlib.sha256(origin.encode()).hexdigest()[:16]}"
         self._reference = frozen.Reference(name, tuple(sorted(frozen_names)))
-
-    def _is_archived(self, step: int) -> bool:
-        return step in self.kept_steps or super()._is_archived(step)
 
     def _split_frozen(self, arrays: Arrays) -> tuple[frozen.Reference, Arrays]:
         names = self._reference.leaves

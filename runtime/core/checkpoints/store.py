@@ -20,7 +20,7 @@ import os
 import shutil
 import threading
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Any
@@ -81,6 +81,7 @@ class CheckpointStore(CheckpointReader):
         best_step: A step that is exempt from rotation, or None. Set by the caller.
         defers_rotation: Whether a save leaves its old steps for the next save, or
             `finish_rotation`, to delete. The most steps on disk at once stay the same.
+        kept_steps: The steps that are exempt from rotation.
 
     Example:
         >>> import tempfile
@@ -93,6 +94,7 @@ class CheckpointStore(CheckpointReader):
 
     best_step: int | None = None
     defers_rotation = False
+    kept_steps: Collection[int] = ()
 
     def __init__(
         self,
@@ -474,6 +476,8 @@ class CheckpointStore(CheckpointReader):
 
     def _is_archived(self, step: int) -> bool:
         """Returns whether a step may be archived, whatever the scheme says by now."""
+        if step in self.kept_steps:
+            return True
         try:
             return self.metadata(step).get(ARCHIVED) is True
         except CorruptCheckpointError as error:

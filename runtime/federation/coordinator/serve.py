@@ -82,6 +82,7 @@ from diamond.runtime.federation.stages.new_data import report_new_data
 from diamond.runtime.federation.state import branches
 from diamond.runtime.federation.state.accepted_losses import AcceptedLosses
 from diamond.runtime.federation.state.changes import RestartError
+from diamond.runtime.federation.state.former_best import record_former_best
 from diamond.runtime.federation.state.growth import (
     check_served_changes,
     plan_served_start,
@@ -392,6 +393,7 @@ def _serve(
             start = start or _plan_start(serving, spec, record, options, progress)
             if start.changes:
                 accepted.note_other_change()
+                record_former_best(record, start, progress.note)
             record.meta = spec.meta
             result = _train(
                 serving=serving,

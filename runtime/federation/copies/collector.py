@@ -38,6 +38,7 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.network.spool import SPARE_BYTES
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
+from diamond.runtime.federation.state.former_best import describe_former_best
 
 NOTE_SECONDS = 600.0  # This is the least time between two notes on the work at risk.
 # A download is given up once `supply` has not been called for it for this long.
@@ -73,7 +74,7 @@ class CopyCollector:
         self._gateway = gateway
         self._record = gateway.record
         self._note = gateway.note
-        self._copy_store = CopyStore(spec)
+        self._copy_store = CopyStore(spec, describe_former_best(self._record))
         self._collected: list[Upload] = []  # These are the stages of the next copy.
         self._relayed: list[Upload] = []  # These are stages for which sites wait.
         self._downloads: dict[int, Download] = {}  # by connection

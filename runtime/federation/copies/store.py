@@ -7,7 +7,7 @@ run's last step lies apart, in `RunDirectory.last_copy`.
 """
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -46,6 +46,8 @@ MODEL_HISTORY = "model_history"  # This says of which checkpoint a final model i
 class CopyStore:
     """The checkpoints in a coordinator's run directory.
 
+    Whoever writes one passes the result of `describe_former_best` as `former_best`.
+
     Attributes:
         stages: The arrays of each stage.
         meta: The metadata that the copies and the final model have in common.
@@ -55,7 +57,7 @@ class CopyStore:
         num_suppliers: The number of teams whose mean is that model.
     """
 
-    def __init__(self, spec: PipelineSpec) -> None:
+    def __init__(self, spec: PipelineSpec, former_best: Mapping[str, Any] = {}) -> None:
         self._spec = spec
         self._run = spec.job.store.run
         self.writer = ModelWriter(spec, folder=self._run.checkpoints)
@@ -66,7 +68,7 @@ class CopyStore:
         self._last = self._last_writer.store
         self.stages = [SavedArrays(spec, x) for x in range(spec.num_stages)]
         sent = [*IN_GENERAL, *list_sent_norms(spec.session.scheme, ()).values()]
-        self.meta = spec.job.store.meta | {DISCLOSURES: sent}
+        self.meta = spec.job.store.meta | {DISCLOSURES: sent, **former_best}
         self._refresh()
         self.model_steps = set(self.checkpoints.all_steps()) - {
             x.step for x in self.copies if self._stores[x] is self.checkpoints

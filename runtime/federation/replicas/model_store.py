@@ -1,6 +1,7 @@
 """Stores the checkpoints of a whole replica, at a site or as the final model."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -18,7 +19,8 @@ class ModelStore(SiteStore):
     """The `SiteStore` of a whole replica, which also keeps the run's final model.
 
     The files have the layout of the mesh engine, as if the axis of the sites had size
-    1, so commands such as `predict` read them like any other checkpoint.
+    1, so commands such as `predict` read them like any other checkpoint. A coordinator
+    passes the result of `describe_former_best` as `former_best`.
     """
 
     def __init__(
@@ -27,9 +29,11 @@ class ModelStore(SiteStore):
         run: RunDirectory,
         note: NoteFn,
         disclosures: Sequence[str],
+        former_best: Mapping[str, Any] = {},
     ) -> None:
         store = open_store(spec.session, run, note)
         store.meta[DISCLOSURES] = disclosures
+        store.meta |= former_best
         super().__init__(store, spec.island.program, spec.session.scheme)
 
     def update_scheme(self, state: State) -> None:

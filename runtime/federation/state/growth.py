@@ -90,11 +90,6 @@ def plan_served_start(
         length_problem=problem,
     )
     check_steps_left(start, spec.num_steps)
-    if start.restarts_comparison and schedule.keep:
-        note(
-            "evaluations now measure something else, so the best "
-            "checkpoint so far will not be kept: export it now to keep it"
-        )
     check_former_optimizer(start, spec.session.task)
     # If the change was made before, any later step has been trained with it, and stays.
     if start.changes and record.meta.get("fields") != spec.meta["fields"]:

@@ -18,7 +18,12 @@ from diamond.runtime.base.processes.frozen_check import (
     describe_damage,
     record_checksums,
 )
-from diamond.runtime.base.storage.run_layout import ARCHIVED, MAX_TO_KEEP, STAGE
+from diamond.runtime.base.storage.run_layout import (
+    ARCHIVED,
+    MAX_TO_KEEP,
+    STAGE,
+    list_former_best,
+)
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.checkpoints import compatibility, copies
 from diamond.runtime.core.checkpoints.reader import CheckpointReader
@@ -36,6 +41,7 @@ from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import DAMAGED
 from diamond.runtime.federation.state.cuts import is_recut, recut_meta
+from diamond.runtime.federation.state.former_best import read_former_best
 from diamond.runtime.federation.state.growth import check_changes, resize_meta
 
 # These are keys in a checkpoint's metadata.
@@ -310,6 +316,9 @@ class SiteStore:
         # A step that is kept for good remains so when it is written again.
         is_archived = self._is_archived(step := int(state.step)) or is_due
         meta = {HISTORY: history, IS_COMMON: is_common, ARCHIVED: is_archived}
+        meta |= read_former_best(self._store.run.path)
+        # A stage rotates before it writes, when no manifest may list these steps yet.
+        self.checkpoints.kept_steps = list_former_best(meta)
         if is_from_other_replica:
             meta[FROM_OTHER_REPLICA] = True
         # The backup of a step that is written again lasts only as long as this call.

@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from diamond.compiler.step import spikes
@@ -31,6 +32,7 @@ from diamond.runtime.federation.site.state import JoinOptions, SiteState
 from diamond.runtime.federation.spec.summaries import summarize
 from diamond.runtime.federation.state.growth import check_changes, record_batch
 from diamond.runtime.federation.state.record import FormerSettings, Record, read_record
+from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.resuming import (
     COARSE,
@@ -56,6 +58,7 @@ pytestmark = [
 ]
 LOCAL = "consistency = local(every = 2)"
 OUTER = "consistency = local(every = 2, outer = nesterov(lr = 0.7, momentum = 0.9))"
+SMOOTHED = "cross_entropy(smoothing = 0.1)"
 LONG = "adamw(lr = warmup_cosine(peak = {}, warmup = 10), weight_decay = 0.125)"
 DECAY = "sgd(lr = warmup_stable_decay(peak={}, warmup=5%, decay_steps=2, end={}))"
 
@@ -99,6 +102,30 @@ def test_waiting_sites_lower_their_rate_as_the_mesh_does(kind, tmp_path, monkeyp
     assert list_consents(study) == [None, consent.LOWER_RATE, consent.LOWER_RATE]
     assert_like_mesh([first, study.text], tmp_path / "all", study.run_dir)
     assert list_changes(study.site_dir(1)) == list_changes(study.run_dir)
+
+
+@pytest.mark.fast_cases("replicas")
+@pytest.mark.parametrize("kind", ["replicas", "stages"])
+def test_the_best_step_outlasts_a_change_of_the_loss(kind, tmp_path, monkeypatch):
+    study = open_sites(kind, tmp_path, monkeypatch)
+    # The worst loss counts as the best, so the best step is an early one.
+    keep = "evaluate = 2; keep = best(better = higher)"
+    study.text = study.text.replace("archive = 4", keep)
+    study.text = study.text.replace("checkpoint = 4", "checkpoint = 2")
+    best = study.train().best_step
+    assert best < 10  # Otherwise it would be among the last two.
+    model = read_run(study.run_dir).tensors
+    study.text = study.text.replace(keep, f"{keep}; loss = {SMOOTHED}")
+    study.text = study.text.replace("steps = 12", "steps = 16")
+    assert study.train_again(may_change=True).best_step > 12
+    study.text = study.text.replace("steps = 16", "steps = 18")
+    study.train_again()
+    assert [x.step for x in read_record(study.run_dir).archived] == [best]
+    for site in range(2):
+        steps = RunDirectory(study.site_dir(site)).list_saved_steps()
+        assert [step for step in steps if step <= 12] == [best]
+    kept = read_run(study.run_dir / f"checkpoints/step-{best:08}").tensors
+    np.testing.assert_equal(kept, model)
 
 
 @pytest.mark.slow

@@ -70,6 +70,10 @@ from diamond.runtime.failures import SetupError
 # These settings of the scheme's `data` block affect only training. After a change of
 # them, evaluations can still be compared with earlier ones.
 _TRAINING_ARGUMENTS = ("batch", "augment")
+FORMER_BEST_NOTE = (
+    "evaluations now measure something else, so only later steps compete for `keep`; "
+    "the checkpoint of step {step:,}, the best so far, stays"
+)
 
 
 @dataclass(frozen=True)
@@ -283,10 +287,7 @@ def find_start(
         problem = find_length_problem(step, so_far, batch_size, schedule.total_steps)
     start = plan_start(step, saved, store.meta, run_dir, schedule, note, problem)
     if (best := start.replaced_best) is not None:
-        note(
-            "evaluations now measure something else, so only later steps compete for "
-            f"`keep`; the checkpoint of step {best:,}, the best so far, stays"
-        )
+        note(FORMER_BEST_NOTE.format(step=best))
     if store.place and step is not None:
         check_place(store.place, store.fingerprint, step, saved)
     if any(CONTENTS_KEY in line.partition(": saved ")[0] for line in start.changes):

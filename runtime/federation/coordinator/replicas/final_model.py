@@ -19,6 +19,7 @@ from diamond.runtime.federation.disclosure.statement import (
 from diamond.runtime.federation.replicas.model_store import ModelStore
 from diamond.runtime.federation.replicas.spec import ReplicaSpec
 from diamond.runtime.federation.spec.run_spec import count_bytes
+from diamond.runtime.federation.state.former_best import describe_former_best
 
 
 def hand_over_replica(spec: ReplicaSpec, handover: Handover, run: RunDirectory) -> None:
@@ -27,7 +28,9 @@ def hand_over_replica(spec: ReplicaSpec, handover: Handover, run: RunDirectory) 
     step = handover.step
     norms = list_sent_norms(spec.session.scheme, ()).values()
     sent = [*list_disclosures(spec), *(f"{x}, if it has agreed" for x in norms)]
-    store = ModelStore(spec, run, gateway.note, sent)
+    store = ModelStore(
+        spec, run, gateway.note, sent, describe_former_best(gateway.record)
+    )
 
     def collect() -> None:
         state = leaves.to_targets(spec.island.program.abstract_state).values()

@@ -31,6 +31,7 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages.adapters import shares_adapters
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state.cuts import read_cut
+from diamond.runtime.federation.state.former_best import describe_former_best
 
 
 def hand_over_stages(spec: PipelineSpec, handover: Handover, run: RunDirectory) -> None:
@@ -55,7 +56,7 @@ class _Collection:
         self._spec = spec
         self._handover = handover
         self._gateway = handover.gateway
-        self._copy_store = CopyStore(spec)
+        self._copy_store = CopyStore(spec, describe_former_best(self._gateway.record))
         self._step = handover.step
         self._checkpoint = CheckpointId(
             self._step, self._gateway.record.find_history(self._step)
