@@ -150,7 +150,7 @@ class Stages:
         self.store.has_model.return_value = False
         self.store.adopt_as_model.return_value = False
         self.store.writer.save = self._save
-        monkeypatch.setattr(final_model, "CopyStore", lambda _: self.store)
+        monkeypatch.setattr(final_model, "CopyStore", lambda *_: self.store)
         monkeypatch.setattr(final_model, "shares_adapters", lambda _: False)
         monkeypatch.setattr(final_model, "copy_last_step", lambda *_: None)
         gateway.answer = self._answer

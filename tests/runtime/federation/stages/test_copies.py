@@ -262,7 +262,7 @@ class FakeCoordinator:
         )
         self.copy_store.checkpoints.list_metadata.return_value = []
         self.copy_store.explain_lack_of_room.return_value = problem
-        monkeypatch.setattr(collector, "CopyStore", lambda _: self.copy_store)
+        monkeypatch.setattr(collector, "CopyStore", lambda *_: self.copy_store)
         self.connections = [
             SiteConnection(x, x, saved=[CheckpointId(2, "ba"[x // 2])])
             for x in range(4)
