@@ -73,6 +73,7 @@ class Journal(contextlib.ExitStack):
         callback: Receives the numbers of each record of metrics.
         rate_at: Maps a zero-based step to its learning rate, if that is known.
         hosted: The pipeline that `scheme` is joined from, if members are its stages.
+        data_digest: The digest of the data, if all members must see the same.
 
     Raises:
         SetupError: If a log file cannot be opened.
@@ -98,6 +99,7 @@ class Journal(contextlib.ExitStack):
         callback: MetricsCallback | None = None,
         rate_at: Callable[[int], float] | None = None,
         hosted: HostedPipeline | None = None,
+        data_digest: str | None = None,
     ) -> None:
         super().__init__()
         axes = hosted.axes if hosted else scheme.mesh[:1]
@@ -105,7 +107,9 @@ class Journal(contextlib.ExitStack):
         self._num_members = math.prod(axis.size for axis in axes)
         train = self._train = scheme.train
         record_promise(scheme, run)
-        run.write_info(scheme.name, train.steps, train.stop, self._num_members)
+        run.write_info(
+            scheme.name, train.steps, train.stop, self._num_members, data_digest
+        )
         if resume_step is None:
             resume_step = max(run.list_saved_steps(), default=0)
 

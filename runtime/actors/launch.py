@@ -23,6 +23,7 @@ from diamond.runtime.actors.event_loop import run_event_loop
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.actors.result import IslandCounts, collect_result
 from diamond.runtime.actors.roles import make_coordinator, open_job
+from diamond.runtime.actors.shared_data import digest_data
 from diamond.runtime.actors.stages.job import StageJob, describe_stages
 from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.assembly.network_trust import check_trust
@@ -146,6 +147,7 @@ def launch_islands(
                 callback=log,
                 rate_at=job.session.make_rate_reader(),
                 hosted=hosted,
+                data_digest=digest_data(session.data.fingerprint),
             )
         )
         start.log_changes(journal.metrics_log)

@@ -34,6 +34,7 @@ from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.rounds.teams import Teams
 from diamond.runtime.actors.server.coordinator import ServerCoordinator
 from diamond.runtime.actors.server.member import ServerMember
+from diamond.runtime.actors.shared_data import check_same_data
 from diamond.runtime.actors.stages import member as stages
 from diamond.runtime.actors.stages.job import StageJob
 from diamond.runtime.actors.stages.saving import SharedStageDuties
@@ -144,6 +145,7 @@ def run_member(
         session = open_session(scheme, root, engine=None, run_dir=run_dir)
         check_pretrained(session, run_dir)
     job = open_job(session, hosted, RunDirectory(run_dir))
+    check_same_data(session.data.fingerprint, job.store.run)
     job.store.load_checksums()
     traces = job.store.run.profile if profiles else None
     profiler = Profiler(

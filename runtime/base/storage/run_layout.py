@@ -50,6 +50,9 @@ CRASH_FILE = "crash.json"
 EVENTS_FILE = "events.jsonl"
 MANIFEST_FILE = "MANIFEST.json"
 RUN_INFO_FILE = "run.json"
+MAX_RUN_INFO_BYTES = 2**16
+# In that file, on the actor engine: a digest of the data as the launcher sees it.
+DATA_DIGEST = "data_digest"
 METRICS_FILE = "metrics.jsonl"
 LEDGER_FILE = "sent.json"
 SENT_RECORD_FILE = ".sent"  # In the local copy of a bucket: what the bucket has.
@@ -274,10 +277,12 @@ class RunDirectory:
         steps: int | None = None,
         stop: Patience | None = None,
         num_members: int | None = None,
+        data_digest: str | None = None,
     ) -> None:
         """Records the run's name, length and stopping rule for `diamondc status`.
 
-        `num_members` is the number of ranks of a run with a coordinator.
+        `num_members` is the number of ranks of a run with a coordinator. A launcher's
+        members compare their data with `data_digest`.
 
         Raises:
             SetupError: If writing fails.
@@ -289,6 +294,8 @@ class RunDirectory:
             info["stop"] = format_term(stop)
         if num_members is not None:
             info["members"] = num_members
+        if data_digest is not None:
+            info[DATA_DIGEST] = data_digest
         text = json.dumps(info) + "\n"
         with wrap_os_errors(f"{self.path} cannot be used: `{RUN_INFO_FILE}`"):
             files.write_atomic(self.path, RUN_INFO_FILE, text.encode())

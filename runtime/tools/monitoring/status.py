@@ -29,6 +29,7 @@ from diamond.runtime.base.storage.packet_loss import PacketLoss, read_packet_los
 from diamond.runtime.base.storage.run_layout import (
     EVENTS_FILE,
     JOURNAL_FILE,
+    MAX_RUN_INFO_BYTES,
     RUN_INFO_FILE,
     TRIAL_PREFIX,
     RunDirectory,
@@ -59,7 +60,6 @@ from diamond.runtime.tools.comparison.journal import Journal
 from diamond.runtime.tools.monitoring.group import GroupStatus, read_group
 from diamond.runtime.tools.monitoring.live import read_live_figures
 
-MAX_RUN_INFO_BYTES = 2**16
 MAX_MEMBERS = 2**16
 # The remaining time is estimated from this many of the latest logging intervals.
 NUM_INTERVALS = 10
