@@ -142,7 +142,7 @@ def test_a_run_on_a_table_predicts_and_resumes(copy_release):
     found = diamond.predict("run", "visits.csv")["probabilities"]
     np.testing.assert_allclose(found, expected["4"], 0, 1e-6)
     diamond.run(diamond.load("visits.diamond", "train.steps=8"), "run")
-    assert read_manifest(STEP.with_name("step-00000008")).format == 7
+    assert read_manifest(STEP.with_name("step-00000008")).format == FORMAT_VERSION
     found = diamond.predict("run", "visits.csv")["probabilities"]
     np.testing.assert_allclose(found, expected["8"], 0, 1e-5)
 

@@ -21,6 +21,7 @@ from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.checkpoints.identity import describe_run
+from diamond.runtime.core.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.coordinator.serving import choose_serving
@@ -245,6 +246,7 @@ def test_the_coordinator_knows_the_state_of_its_sites(
     record = Record(
         "run", text, {"summary": [summary] * 2}, saved=[CheckpointId(3, "a")]
     )
+    record.format = FORMAT_VERSION
     record.meta = choose_serving(scheme).plan(record, tmp_path, tmp_path, print).meta
     with open_run(study.run_dir, scheme.name):
         (study.run_dir / "sites").mkdir()
