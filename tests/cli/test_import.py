@@ -205,6 +205,20 @@ def test_a_classifier_of_texts_goes_there_and_back(hf, torch, tune, name):
 
 
 @pytest.mark.slow
+def test_a_body_with_missing_weights_is_refused_unless_allowed(hf, call, refuse):
+    save_text_model(hf, "BertForMaskedLM")
+    path = Path("theirs/model.safetensors")
+    tensors = {k: np.array(x) for k, x in read_tensors(path).items()}
+    del tensors[name := "bert.encoder.layer.0.output.dense.weight"]
+    path.unlink()
+    write_tensors(path, tensors)
+    options = "--classes", 2, "--length", 6
+    assert re.search(f"`{name}`.*`--allow-missing`", refuse(*options))
+    code, out, _ = call("import", "theirs", "--to", "base", *options, "--allow-missing")
+    assert code == 0 and name in out and "warning" not in out
+
+
+@pytest.mark.slow
 def test_a_kept_head_keeps_its_labels_and_a_new_one_does_not(hf, call, tune):
     labels = {0: "POSITIVE", 1: "NEGATIVE"}
     save_text_model(hf, "BertForSequenceClassification", id2label=labels)

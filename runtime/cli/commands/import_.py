@@ -29,7 +29,12 @@ EXAMPLE = "diamondc import distilbert --to base --classes 2"
     help="Tokens in each example that the model will train on; up to 128 by default.",
 )
 @click.option("--size", type=COUNT, metavar="N", help="Height and width of the images.")
-def import_(folder: Path, to: Path, **sizes: int | None) -> None:
+@click.option(
+    "--allow-missing",
+    is_flag=True,
+    help="Start weights that FOLDER lacks from random values.",
+)
+def import_(folder: Path, to: Path, **choices: int | None) -> None:
     """Convert a model of transformers or timm.
 
     FOLDER has a text or image classifier, or a causal language model. A language model
@@ -40,7 +45,8 @@ def import_(folder: Path, to: Path, **sizes: int | None) -> None:
     The converted model is written to the folder --to, which must be new, empty or an
     earlier import. An earlier import is replaced. --classes gives the model a new
     output layer for that many classes. The converted model takes inputs of one size,
-    which --length sets for text and --size for images.
+    which --length sets for text and --size for images. A FOLDER that lacks other
+    weights than those of a new head is refused.
 
     A model of transformers is never held in memory, and its files are linked into --to
     where possible. The import compares each block and the logits with PyTorch's, and
@@ -63,10 +69,10 @@ def import_(folder: Path, to: Path, **sizes: int | None) -> None:
             )
 
             model = resolve_model(str(folder), click.echo)
-            data = import_from_hub(model, to, click.echo, **sizes)
+            data = import_from_hub(model, to, click.echo, **choices)
             settings += f'; source = "{model}"'
         else:
-            data = import_folder(folder, to, click.echo, **sizes)
+            data = import_folder(folder, to, click.echo, **choices)
     click.echo("in a scheme in the current folder, write:")
     click.echo(f"  model imported {{ {settings} }}\n  {data}")
 

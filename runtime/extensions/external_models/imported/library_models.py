@@ -79,7 +79,7 @@ class Loaded(NamedTuple):
     is_wrapper: bool = False
 
 
-def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, ...]:
+def load_model(folder: Path, to: Path, log: LogFn, **options: Any) -> tuple[Any, ...]:
     """Returns a `Loaded` model, a description of it, and its `Feed`.
 
     The description names the library, the task, and the classes of an output layer that
@@ -90,17 +90,17 @@ def load_model(folder: Path, to: Path, log: LogFn, **sizes: Any) -> tuple[Any, .
         to: The directory that the import writes. The library's config files are saved
             there.
         log: Receives warnings and the progress.
-        **sizes: The options of `diamondc import`, each a number or None: `classes` of a
-            new output layer, `size` of an image's side, and `length` in tokens.
+        **options: Those of `diamondc import`: `classes` of a new output layer, `size`
+            of an image's side, `length` in tokens, and `allow_missing`.
     """
     config = json.loads((folder / CONFIG).read_bytes())
     library = "timm" if "architecture" in config else "transformers"
     load = _load_timm if library == "timm" else _load_transformers
-    loaded, task, feed = load(folder, to, log, sizes)
-    if sizes.get(option := "size" if "text" in feed[0] else "length"):
+    loaded, task, feed = load(folder, to, log, options)
+    if options.get(option := "size" if "text" in feed[0] else "length"):
         raise ValueError(f"it takes {min(feed[0])}s: omit `--{option}`")
     about = {"library": library, "task": task}
-    if task == "classification" and not sizes.get("classes"):
+    if task == "classification" and not options.get("classes"):
         about["labels"] = _list_labels(loaded.model, config)
     return loaded, about, feed
 
@@ -116,11 +116,11 @@ def _list_labels(model: Any, config: dict[str, Any]) -> list[str]:
     return [] if names[0] == "LABEL_0" else names
 
 
-def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
+def _load_timm(folder: Path, to: Path, log: LogFn, options: Any) -> Any:
     """Returns a `Loaded` timm model, which holds its weights, its task and `Feed`."""
     import timm
 
-    name, size = f"local-dir:{folder}", sizes.get("size")
+    name, size = f"local-dir:{folder}", options.get("size")
     model = timm.create_model(name, pretrained=True)
     # A timm model with `dynamic_img_size` takes images of any size, and interpolates
     # its position embeddings to that size in every call. Such a model is created again
@@ -131,8 +131,8 @@ def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
     elif size and model.pretrained_cfg.get("fixed_input_size"):
         model = timm.create_model(name, pretrained=True, img_size=size)
     loaded = set(model.state_dict(keep_vars=True).values())
-    if sizes.get("classes"):
-        model.reset_classifier(sizes["classes"])
+    if options.get("classes"):
+        model.reset_classifier(options["classes"])
     elif not model.num_classes:
         raise ValueError(NO_HEAD)
     new = {name for name, x in model.named_parameters() if x not in loaded}
@@ -150,14 +150,14 @@ def _load_timm(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
     return Loaded(model, new, own), "classification", _feed_images(model, image)
 
 
-def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
+def _load_transformers(folder: Path, to: Path, log: LogFn, options: Any) -> Any:
     """Like `_load_timm`, for a model of `transformers`, which holds no matrices."""
     import transformers as hf
     from transformers.initialization import meta_device_safe_creation_ops
 
     hf.logging.set_verbosity_error()
     config = hf.AutoConfig.from_pretrained(folder, **LOCAL)
-    kind, classes = type(config), sizes.get("classes")
+    kind, classes = type(config), options.get("classes")
     has_head = re.search("(Sequence|Image)Classification", str(config.architectures))
     has_images = kind in hf.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING
     is_encoder = kind in hf.MODEL_FOR_MASKED_LM_MAPPING or config.is_encoder_decoder
@@ -186,13 +186,13 @@ def _load_transformers(folder: Path, to: Path, log: LogFn, sizes: Any) -> Any:
     # The implementation `eager` reads one expert at a time, and the others read all.
     with torch.device("meta"), meta_device_safe_creation_ops():
         model = build(config, dtype=torch.float32, experts_implementation="eager")
-    loaded = _attach_download(model, folder, classes, log)
+    loaded = _attach_download(model, folder, options, log)
     if has_images:
         processor = hf.AutoImageProcessor.from_pretrained(folder, **LOCAL)
-        feed = _feed_processor(model, processor, sizes.get("size"))
+        feed = _feed_processor(model, processor, options.get("size"))
     else:
         processor = hf.AutoTokenizer.from_pretrained(folder, **LOCAL)
-        feed = _feed_tokens(model, processor, sizes.get("length"), task)
+        feed = _feed_tokens(model, processor, options.get("length"), task)
     if task == "language":
         reading = weightless.stream_weights(model, loaded.weights, "testing", log, 2)
         with reading, weightless.skip_head(model):
@@ -223,12 +223,13 @@ def _find_decoder(hf: Any, config: Any) -> Any:
     return cls._from_config if is_wrapper else None
 
 
-def _attach_download(model: Any, folder: Path, classes: Any, log: LogFn) -> Loaded:
+def _attach_download(model: Any, folder: Path, options: Any, log: LogFn) -> Loaded:
     """Finds the weights of a model on `meta`, and initializes those that it lacks."""
     from diamond.runtime.extensions.external_models.imported.library_layout import (
         find_layout,
     )
 
+    classes = options.get("classes")
     layout, computed, missing, misfits = find_layout(model, folder)
     stored = read_weights(folder)
     is_quantized = any(hasattr(stored[name], "matrix") for name in layout.replaced)
@@ -239,7 +240,15 @@ def _attach_download(model: Any, folder: Path, classes: Any, log: LogFn) -> Load
     new.update(misfits)
     body = tuple(f"{k}." for k, x in model.named_children() if hasattr(x, "base_model"))
     if lost := sorted(name for name in new if name.startswith(body) or not classes):
-        log(as_warning(f"the folder has no weights that fit {format_names(lost)}"))
+        fact = f"the folder has no weights that fit {format_names(lost)}"
+        # BERT's pooler serves only the head, and a model for masked words has none.
+        is_head = classes and all(".pooler." in name for name in lost)
+        if not (is_head or options.get("allow_missing")):
+            raise ValueError(
+                f"{fact}: download it again, or start those from random values with "
+                "`--allow-missing`"
+            )
+        log(f"{fact}, so those start from random values")
     # `--classes` asks for a new output layer. A saved one that happens to have the same
     # size was trained for other classes, so it is reset too.
     layers = ((k, x) for k, x in model.named_modules() if not k.startswith(body))
