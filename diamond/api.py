@@ -186,9 +186,10 @@ def compile(
     not exchanged, unless `clip` or the optimizer needs their gradients.
 
     Diamond tests on a few examples whether your loss is a mean over examples, and warns
-    if it is not and the batch is split. Pass a real `batch`, since the test notices
-    class weights and ignored targets only in examples that have them. It is skipped for
-    a loss with random numbers or a `while_loop`, and for models beyond 100 million
+    if it is not and the batch is split. `diamond.run` then refuses to begin, unless the
+    scheme has `allow = [split_loss]`. Pass a real `batch`, since the test notices class
+    weights and ignored targets only in examples that have them. It is skipped for a
+    loss with random numbers or a `while_loop`, and for models beyond 100 million
     parameters.
 
     A loss gets PyTorch's tensors if the model is a `torch.nn.Module`, and JAX's arrays

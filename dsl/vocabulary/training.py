@@ -80,6 +80,9 @@ class Train(Term):
     link's latency counts once for each. Under either setting, delayed exchanges on a
     mesh do not overlap with later steps.
 
+    A new run refuses own code that would give a wrong result, and names the mend and
+    the word for `allow`. A run may resume with another `allow`.
+
     Example:
         >>> schedule = Call("warmup_cosine", (("peak", 3e-4), ("warmup", 200)))
         >>> train = Train(Call("adamw", (("lr", schedule),)), steps=5000, clip=1.0)
@@ -208,6 +211,18 @@ class Train(Term):
         "with `none`, they multiply in `precision`",
         default="none",
         choices=("none", "int8", "fp8"),
+    )
+    allow: tuple[str, ...] = arg(
+        "hazards of your own code that a new run accepts and would otherwise refuse",
+        default=(),
+        choices=(
+            "split_loss",
+            "split_statistics",
+            "held_out_dropout",
+            "repeated_draws",
+            "training_point",
+            "short_batches",
+        ),
     )
 
 

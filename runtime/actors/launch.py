@@ -29,6 +29,7 @@ from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.assembly.network_trust import check_trust
 from diamond.runtime.assembly.overview import describe_actors
 from diamond.runtime.assembly.preflight import (
+    check_hazards,
     check_new_codecs,
     check_new_table,
     check_sites,
@@ -120,6 +121,7 @@ def launch_islands(
         )
         check_sites(session, run, progress.note)
         check_new_table(session, run)
+        check_hazards(session, progress.note, is_new=not run.list_saved_steps())
         check_new_codecs(hosted.scheme if hosted else scheme, run)
         job = open_job(session, hosted, run, progress.note)
         # For stages, this plans each one, and so raises their errors before any starts.

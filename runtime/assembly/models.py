@@ -13,16 +13,20 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from diamond.compiler.step.batch_tree import Template
+from diamond.compiler.step.model_variables import find_pooled_axes
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
+from diamond.runtime.base.console.hazards import Hazard, collect_hazards
+from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.tasks.precision import round_frozen
 from diamond.runtime.core.tasks.tracing import find_unbound_axis
 from diamond.runtime.core.tasks.user_code.decomposition import ReadBatch
 from diamond.runtime.core.tasks.user_code.user_codec import check_own_codecs
+from diamond.runtime.core.tasks.user_code.user_loss import list_explicit_axes
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 
 
@@ -46,6 +50,7 @@ class BuiltTask(NamedTuple):
         describe_weights: Returns a digest of the initial weights, which several
             processes compare because each may have built its own.
         inputs: What the run's `inputs.json` must keep of the model, for inference.
+        hazards: Those of the user's code that the scheme does not allow.
     """
 
     task: Task
@@ -53,6 +58,7 @@ class BuiltTask(NamedTuple):
     files: Mapping[str, bytes] = {}
     describe_weights: Callable[[], Mapping[str, str]] = dict
     inputs: Mapping[str, Any] = {}
+    hazards: tuple[Hazard, ...] = ()
 
 
 def add_imported(scheme: Scheme, root: Path, parts: UserParts) -> UserParts:
@@ -83,6 +89,8 @@ def build_task(
 ) -> BuiltTask:
     """Builds the model, loss and optimizer, starting from any pretrained weights.
 
+    Warns of the hazards that the scheme does not allow.
+
     Args:
         scheme: The training configuration, with its lengths in steps.
         parts: The user's own parts, as `add_imported` returns them.
@@ -97,7 +105,29 @@ def build_task(
     Raises:
         ValueError: If the model, data, loss and optimizer are incompatible.
     """
+    with collect_hazards() as found:
+        built = _build_task(
+            scheme, parts, examples, options, has_own_data, cuts_blocks=cuts_blocks
+        )
+    hazards = [x for x in found if x.kind not in scheme.train.allow]
+    # A layer is traced here as on one device, so it cannot tell whether it is split.
+    task = built.task
+    if hazards and not find_pooled_axes(task, list_explicit_axes(scheme, task)):
+        hazards = [x for x in hazards if x.kind != "split_statistics"]
+    for text in dict.fromkeys(hazard.describe() for hazard in hazards):
+        warn_user(text)
+    return built._replace(hazards=tuple(hazards))
 
+
+def _build_task(
+    scheme: Scheme,
+    parts: UserParts,
+    examples: Examples,
+    options: ReadOptions,
+    has_own_data: bool,
+    *,
+    cuts_blocks: bool,
+) -> BuiltTask:
     def make_task(parts: UserParts) -> Task:
         try:
             task = parts.make_task(scheme, *examples, cuts_blocks=cuts_blocks)

@@ -20,6 +20,7 @@ from diamond.dsl.vocabulary.evaluation import has_direction
 from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.registry import term_name
+from diamond.runtime.base.console.hazards import Hazard
 from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.notes import as_warning
@@ -32,6 +33,7 @@ from diamond.runtime.core.data.python.user_datasets import (
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.data.sites.doubts import refuse_grave_doubts
 from diamond.runtime.core.tasks.metrics import list_metrics
+from diamond.runtime.core.tasks.task_optimizer import describe_unread_model
 from diamond.runtime.core.tasks.tracing import trace_model_state
 from diamond.runtime.core.tasks.user_code.user_codec import check_codec_padding
 from diamond.runtime.core.training.engine import Engine
@@ -52,6 +54,8 @@ NUM_TRIED_BATCHES = 3
 # A loss can skip targets with a given value (`ignore`), such as padding. A warning is
 # given if it would skip every target in this many first batches.
 MAX_IGNORED_BATCHES = 100
+# A new run is refused if a loader has more than this of its examples in short batches.
+MAX_LOST_SHARE = 0.1
 
 
 def preflight(
@@ -137,6 +141,44 @@ def check_new_table(session: Session, run: RunDirectory) -> None:
 
         with fail_together(session.peers):  # A small site may hold out no row.
             refuse_unused_rows(session)
+
+
+def check_hazards(session: Session, note: LogFn, *, is_new: bool) -> None:
+    """Refuses to begin a run whose own code is sure to give a wrong result.
+
+    A run that has a checkpoint is only warned, so that it can still be resumed.
+
+    Raises:
+        InvalidSchemeError: If the run `is_new`, and `train.allow` lacks a hazard.
+    """
+    found = []
+    # The sessions of the actor engine and of `serve` have no engine.
+    if session.engine is None and session.task.optimizer_traits.has_eval_params:
+        message = describe_unread_model("the actor engine and `serve`")
+        found.append(Hazard("training_point", message))
+    loader, allowed = session.data.fingerprint.loader, session.scheme.train.allow
+    if is_new and loader and "short_batches" not in allowed:
+        share = loader.estimate_lost_share()
+        if share > MAX_LOST_SHARE:
+            message = (
+                f"{share:.0%} of the loader's first examples are in short batches, "
+                "which are left out, since all steps have one shape: have it fill "
+                "them, or yield single examples and pass `batch`"
+            )
+            found.append(Hazard("short_batches", message))
+    found = [hazard for hazard in found if hazard.kind not in allowed]
+    if not is_new:
+        for hazard in found:  # The session has warned of its own.
+            note(as_warning(hazard.describe()))
+        return
+    lines = [
+        hazard.describe()
+        for hazard in (*session.hazards, *found)
+        if hazard.is_sure
+        and (hazard.kind != "held_out_dropout" or count_held_out(session.data))
+    ]
+    if lines:
+        raise InvalidSchemeError("\n".join(lines))
 
 
 def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:

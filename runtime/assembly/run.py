@@ -30,6 +30,7 @@ from diamond.runtime.assembly.methods import (
 )
 from diamond.runtime.assembly.overview import has_virtual_devices
 from diamond.runtime.assembly.preflight import (
+    check_hazards,
     check_new_codecs,
     check_new_table,
     check_sites,
@@ -181,6 +182,9 @@ def run_session(
     with opened_run as run, explain_memory:
         check_sites(session, run, progress.note)
         check_new_table(session, run)
+        is_new = not peers.run_on_first(run.list_saved_steps)
+        with fail_together(peers):  # Each process may have a loader of its own.
+            check_hazards(session, progress.note, is_new=is_new)
         peers.run_on_first(lambda: check_new_codecs(scheme, run))
         pin_pretrained(session, run, progress.note, branch_from)
         checkpoint = peers.run_on_first(

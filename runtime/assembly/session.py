@@ -161,6 +161,8 @@ def open_session(
     data, template = loading.load_data(
         scheme, options, user_data, peers, policies, user_parts, descriptions
     )
+    if (loader := data.fingerprint.loader) and "short_batches" in scheme.train.allow:
+        loader.allow_short_batches()
     counts_epochs = isinstance(scheme.train.steps, Epochs | Tokens)
     with wrap_value_errors():
         scheme = convert_lengths(scheme, data)
@@ -290,7 +292,7 @@ def _open_gradients(
     shapes = data.example_shapes()
     has_own_data = FORMS in data.fingerprint.preprocessing
     examples = models.Examples(data, shapes, read_batch, template)
-    task, parts, files, describe_weights, model_inputs = models.build_task(
+    task, parts, files, describe_weights, model_inputs, hazards = models.build_task(
         scheme, parts, examples, options, has_own_data, cuts_blocks=cuts_blocks
     )
     inputs = {CALL: describe_call(parts.loss, template, shapes)} if has_own_data else {}
@@ -308,6 +310,7 @@ def _open_gradients(
         method=methods.choose_gradients(scheme),
         model_files=files,
         parts=parts,
+        hazards=hazards,
     )
 
 

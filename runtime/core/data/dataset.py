@@ -161,6 +161,12 @@ class StatefulBatches(Protocol):
             DataError: If no entry fits, unless the source `may_restart`.
         """
 
+    def estimate_lost_share(self) -> float:
+        """Returns the share of the first examples that short batches would lose."""
+
+    def allow_short_batches(self) -> None:
+        """Has short batches left out without a warning."""
+
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:

@@ -21,7 +21,7 @@ from flax import linen, nnx
 from flax.core import FrozenDict
 from flax.core.scope import in_filter, union_filters
 
-from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.console.hazards import note_hazard
 from diamond.runtime.core.models.array_trees import has_equinox_state
 from diamond.runtime.core.models.modes import (
     SWITCHES,
@@ -220,12 +220,13 @@ class _SwitchedLinen(nnx.bridge.ToNNX):
         call = functools.partial(super().__call__, *args, method=method, **kwargs)
         if not nnx.to_flat_state(nnx.state(self, nnx.BatchStat)):
             return call(mutable=mutable)
-        if axes and in_filter(mutable or False, _STATISTICS):
+        if mode == Mode.TRAINING and in_filter(mutable or False, _STATISTICS):
             axes = ()  # A caller that updates the statistics itself keeps its own.
-            warn_user(
+            note_hazard(
+                "split_statistics",
                 "the model is called with `mutable`, so each device normalizes over "
                 "its own examples, which trains differently than on one device: omit "
-                "`mutable`, since Diamond updates `batch_stats` itself"
+                "`mutable`, since Diamond updates `batch_stats` itself",
             )
         trains = mode == Mode.TRAINING or any(
             (kwargs[name] if name in kwargs else args[index or 0]) is SWITCHES[name]
@@ -264,11 +265,12 @@ def _adapt_norm(
         if not trains:  # The model's switch may have a name that Diamond does not know.
             object.__setattr__(layer, "use_running_average", True)
             args, kwargs = args[:1], kwargs | {"use_running_average": None}
-        elif axes and kwargs.get("mask") is not None:
-            warn_user(
+        elif kwargs.get("mask") is not None:
+            note_hazard(
+                "split_statistics",
                 "Linen's `BatchNorm` weights all devices equally, whatever its `mask` "
                 "leaves of their examples, which trains differently than on one "
-                "device: use `nnx.BatchNorm`"
+                "device: use `nnx.BatchNorm`",
             )
     return call(*args, **kwargs)
 

@@ -57,7 +57,7 @@ from diamond.dsl.vocabulary.queries.roles import (
 )
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Call, Group, Train
-from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.console.hazards import note_hazard
 from diamond.runtime.core.models import FunctionalModule
 from diamond.runtime.core.tasks.groups import Optimizer, ParamGroups
 from diamond.runtime.core.tasks.lookahead import adapt_lookahead, is_lookahead
@@ -224,7 +224,7 @@ def expose_optimizer(task: Task, scheme: Scheme, *, cuts_blocks: bool = False) -
 
 
 def _expose_eval_params(task: Task, scheme: Scheme, is_cut: bool) -> Task:
-    """Marks an optimizer that keeps the model apart, or warns if it cannot be read."""
+    """Marks an optimizer that keeps the model apart, or notes why it is not read."""
     state = jax.eval_shape(task.optimizer.init, task.abstract_params())
     if not find_eval_sources(name_optimizer_arrays(state)):
         return task
@@ -243,14 +243,14 @@ def _expose_eval_params(task: Task, scheme: Scheme, is_cut: bool) -> Task:
         ),
     }
     if obstacle := next((name for name, holds in obstacles.items() if holds), None):
-        warn_user(describe_unread_model(obstacle))
+        note_hazard("training_point", describe_unread_model(obstacle))
         return task
     traits = task.optimizer_traits._replace(has_eval_params=True)
     return task._replace(optimizer_traits=traits)
 
 
 def describe_unread_model(obstacle: str) -> str:
-    """Returns the warning that an optimizer's weights for evaluation go unused."""
+    """Says that an optimizer's weights for evaluation go unused."""
     return (
         "a schedule-free optimizer, `lookahead`, or one with `eval_params`, keeps the "
         f"model apart from the weights that it trains, but under {obstacle}, "

@@ -39,6 +39,7 @@ from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import count_sites
 from diamond.runtime import devices
 from diamond.runtime.base import targets
+from diamond.runtime.base.console.hazards import Hazard
 from diamond.runtime.base.processes import ALONE, Peers, placement
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import LogFn
@@ -151,6 +152,7 @@ class Session:
             stages have hosts of their own.
         folded_onto: The number of devices, if that is less than the mesh has.
         shortcuts: What a trial does differently from a run, besides folding.
+        hazards: Those of the user's code that the scheme does not allow.
     """
 
     scheme: Scheme
@@ -172,6 +174,7 @@ class Session:
     hosted_code: Mapping[str, Computation] = field(default_factory=dict, repr=False)
     folded_onto: int | None = None
     shortcuts: Shortcuts = NO_SHORTCUTS
+    hazards: tuple[Hazard, ...] = ()
 
     @property
     def regime(self) -> Regime:

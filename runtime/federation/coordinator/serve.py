@@ -25,7 +25,7 @@ from diamond.dsl.vocabulary.queries.roles import is_masked
 from diamond.runtime.actors.event_loop import POLL_SECONDS, run_event_loop
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.actors.result import collect_result
-from diamond.runtime.assembly.preflight import check_new_codecs
+from diamond.runtime.assembly.preflight import check_hazards, check_new_codecs
 from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.storage.masks import mark_masked
 from diamond.runtime.base.storage.run_layout import RunDirectory, split_checkpoint
@@ -522,6 +522,7 @@ def _plan(
     # coordinator does not train. The allocator is therefore told to return large blocks
     # to the operating system.
     return_large_blocks(2**24)
+    check_hazards(spec.session, progress.note, is_new=not record.saved)
     serving.review(spec, progress.note)
     return spec
 

@@ -336,7 +336,7 @@ def _open_loader(
         shapes = {name: (size, *array.shape[1:]) for name, array in narrowed.items()}
         batches = LoaderBatches(
             cursor.copy(),
-            partial(items.read_batch, own_rows),
+            replace(items),  # Each run warns by its own scheme.
             own_rows,
             item_rows=1 if batch else num_rows,
             share=share,

@@ -13,7 +13,7 @@ import functools
 import itertools
 import math
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
@@ -44,13 +44,25 @@ ReadBatch = Callable[[], Mapping[str, Any]]
 TaskLoss = Callable[[Params, Batch], Any]
 
 
+class Coupled(NamedTuple):
+    """The values of a loss that are not means over examples.
+
+    Attributes:
+        names: All that cannot be taken for means.
+        proven: Those of them that differed from their examples' mean on some batch.
+    """
+
+    names: set[str]
+    proven: set[str]
+
+
 def find_coupled(
     loss: TaskLoss,
     names: Collection[str],
     params: Params,
     shapes: BatchShapes,
     read_batch: ReadBatch | None,
-) -> set[str]:
+) -> Coupled:
     """Returns the values of a loss that are not means over examples.
 
     Args:
@@ -61,10 +73,13 @@ def find_coupled(
         read_batch: Returns a real batch, whose labels and masks make a better test than
             random ones. None if no data is available.
     """
-    coupled = _test_numerically(loss, names, params, shapes, read_batch)
-    if set(names) - coupled:
-        coupled |= find_nonlinear(lambda *a: name_values(loss(*a)), params, shapes)
-    return coupled
+    proven = _test_numerically(loss, names, params, shapes, read_batch)
+    if proven is None:
+        return Coupled(set(names), proven=set())
+    suspected = set()
+    if set(names) - proven:
+        suspected = find_nonlinear(lambda *a: name_values(loss(*a)), params, shapes)
+    return Coupled(proven | suspected, proven)
 
 
 def _test_numerically(
@@ -73,8 +88,11 @@ def _test_numerically(
     params: Params,
     shapes: BatchShapes,
     read_batch: ReadBatch | None,
-) -> set[str]:
-    """Like `find_coupled`. What cannot be tested is assumed to be a mean."""
+) -> set[str] | None:
+    """Like `find_coupled`. What cannot be tested is assumed to be a mean.
+
+    The result is None if the loss does not even accept a batch of another size.
+    """
     if sum(leaf.size for leaf in jax.tree.leaves(params)) > MAX_PARAMETERS:
         return set()
 
@@ -99,7 +117,7 @@ def _test_numerically(
         with jax.default_matmul_precision("highest"):
             traced = jax.jit(evaluate).trace(noise, dict(shapes))
     except Exception:  # e.g. a loss that hard-codes the batch size in a reshape
-        return set(names)
+        return None
     equations = iter_equations(unwrap_jaxpr(traced.jaxpr))
     if any(each.primitive.name in UNTESTABLE_PRIMITIVES for each in equations):
         return set()

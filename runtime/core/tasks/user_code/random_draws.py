@@ -25,6 +25,7 @@ from diamond.compiler.step.task import (
     trace_init,
 )
 from diamond.dsl.vocabulary import Scheme
+from diamond.runtime.base.console.hazards import note_hazard
 from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.core.data.dataset import make_batch_shapes
 from diamond.runtime.core.models.example_keys import (
@@ -105,29 +106,62 @@ def check_random_draws(task: Task, scheme: Scheme, shapes: BatchShapes) -> None:
         warn_user(f"{doubts[0]}: {SHAPE_ADVICE}{hint}")
 
 
-def check_evaluation_draws(traced: Any, *, may_sample: bool = False) -> None:
-    """Warns if random numbers reach the results of a traced evaluation.
+def check_evaluation_draws(
+    traced: Any, shapes: BatchShapes, *, may_sample: bool = False
+) -> None:
+    """Notes a hazard if random numbers reach the results of a traced evaluation.
 
-    With `may_sample`, only the masks of dropout count. A loss that knows the mode may
-    mean to draw other numbers, such as the noise of a diffusion model.
+    With `may_sample`, only random masks count. A loss that knows the mode may mean to
+    draw other numbers, such as the noise of a diffusion model. `shapes` is as for
+    `has_dropout`.
     """
-
-    def has_draws(jaxpr: core.Jaxpr) -> bool:
-        return any(
-            equation.params.get("name") == "_bernoulli"
-            if may_sample
-            else equation.primitive.name in ("random_bits", "random_gamma")
-            for equation in iter_equations(jaxpr)
-        )
-
-    jaxpr = unwrap_jaxpr(traced)
-    if has_draws(jaxpr) and has_draws(dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[0]):
-        warn_user(
+    draws = _list_used_draws(traced)
+    if any(map(_is_mask, draws)) if may_sample else draws:
+        note_hazard(
+            "held_out_dropout",
             "evaluations draw random numbers, as dropout does in training, so held-out "
             "metrics may be wrong: give the model's `__call__` an argument "
             "`train=True`, or write `loss(model, batch, train=True)`, and turn dropout "
-            "off where `train` is false. A loss with that argument may draw other noise"
+            "off where `train` is false. A loss with that argument may draw other "
+            "noise",
+            is_sure=has_dropout(traced, shapes),
         )
+
+
+def has_dropout(traced: Any, shapes: BatchShapes) -> bool:
+    """Returns whether a random mask that looks like dropout reaches a trace's results.
+
+    A user's loss may mean to mask its examples, tokens or inputs, as that of a masked
+    language model does. So a mask does not count if it has the leading dims of one of
+    `shapes`, which are those of the batch of such a loss.
+    """
+    sizes = {
+        math.prod(x.shape[:rank])
+        for x in shapes.values()
+        for rank in range(len(x.shape) + 1)
+    }
+    masks: list[Any] = [x.outvars[0] for x in _list_used_draws(traced) if _is_mask(x)]
+    return any(math.prod(mask.aval.shape) not in sizes for mask in masks)
+
+
+def _is_mask(equation: core.JaxprEqn) -> bool:
+    return equation.params.get("name") == "_bernoulli"
+
+
+def _list_used_draws(traced: Any) -> list[core.JaxprEqn]:
+    """Returns the equations that sample, and on which a trace's results depend."""
+
+    def list_draws(jaxpr: core.Jaxpr) -> list[core.JaxprEqn]:
+        return [
+            each
+            for each in iter_equations(jaxpr)
+            if _is_mask(each) or each.primitive.name in ("random_bits", "random_gamma")
+        ]
+
+    jaxpr = unwrap_jaxpr(traced)
+    if not list_draws(jaxpr):
+        return []
+    return list_draws(dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[0])
 
 
 def _trace_draws(

@@ -15,6 +15,7 @@ import jax.numpy as jnp
 from diamond.compiler.backend.compat import dce_jaxpr, iter_equations, unwrap_jaxpr
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.compiler.plan import MeshAxis
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.compiler.step.global_batch import trace_gather_usage
 from diamond.compiler.step.mean import Mean, MeanSum, stack_terms
@@ -29,11 +30,18 @@ from diamond.compiler.step.task import (
 from diamond.compiler.step.weighted_loss import WEIGHT, with_weighted_loss
 from diamond.compiler.step.xla_partition import find_partition
 from diamond.dsl.vocabulary import Scheme
-from diamond.runtime.base.console.user_warnings import warn_user
+from diamond.runtime.base.console.hazards import note_hazard
 from diamond.runtime.core.models.modes import Mode, evaluating, pass_mode
 from diamond.runtime.core.tasks.losses import LossFn
-from diamond.runtime.core.tasks.user_code.decomposition import ReadBatch, find_coupled
-from diamond.runtime.core.tasks.user_code.random_draws import check_evaluation_draws
+from diamond.runtime.core.tasks.user_code.decomposition import (
+    Coupled,
+    ReadBatch,
+    find_coupled,
+)
+from diamond.runtime.core.tasks.user_code.random_draws import (
+    check_evaluation_draws,
+    has_dropout,
+)
 
 # Keys that `metrics.jsonl` and evaluations already use, and that `aux` must avoid.
 RESERVED_NAMES = (
@@ -80,7 +88,7 @@ def check_user_loss(
 ) -> tuple[Task, list[str], set[str], Mode]:
     """Validates a user-defined loss and adapts the task to its return type.
 
-    Warns if the loss does not decompose over examples but batches will be split.
+    Notes a hazard if the loss is no mean over examples but batches will be split.
 
     Args:
         task: The model, with a loss from `adapt_loss`.
@@ -110,13 +118,16 @@ def check_user_loss(
             "the same kind of loss, and the same keys in `aux`, whatever `train` is"
         )
     if mode == wanted_mode:
-        check_evaluation_draws(evaluated.jaxpr, may_sample=mode == Mode.EVALUATION)
+        may_sample = mode == Mode.EVALUATION
+        check_evaluation_draws(evaluated.jaxpr, shapes, may_sample=may_sample)
     else:
-        warn_user(
+        note_hazard(
+            "held_out_dropout",
             "the loss fails if the model is switched to evaluation, so held-out "
             "metrics use the model as in training and may be wrong: write "
             "`loss(model, batch, train=True)`, pass `train` to the model, and handle "
-            "what it returns where `train` is false"
+            "what it returns where `train` is false",
+            is_sure=has_dropout(evaluated.jaxpr, shapes),
         )
     task = _adapt_to_output(task, output)
     _, aux = split_aux(output)
@@ -133,22 +144,28 @@ def check_user_loss(
             "is not built yet: pass only outputs of the model to "
             "`diamond.gather_batch`, or remove `accumulate`"
         )
-    coupled = {"loss"} if gathered else set()
+    found = Coupled(set(), proven=set())
     if aux or not gathered:
         exact_loss = evaluating(mode)(exact_task.loss)
-        coupled |= find_coupled(exact_loss, names, params, shapes, read_batch)
+        found = find_coupled(exact_loss, names, params, shapes, read_batch)
+    coupled = found.names | ({"loss"} if gathered else set())
     n = count_batch_parts(scheme, task)
-    is_split, in_training = n > 1 and not gathered, coupled
+    is_split, in_training = n > 1 and not gathered, found
     # Batch statistics would couple the examples, but Diamond pools those itself.
     if is_split and task.variables is None and _differ(trained.jaxpr, evaluated.jaxpr):
         in_training = find_coupled(exact_task.loss, names, params, shapes, read_batch)
-    if is_split and "loss" in in_training:
-        warn_user(
+    if is_split and "loss" in in_training.names:
+        # Replicas with models of their own are meant to have batches of their own.
+        axes = list_explicit_axes(scheme, task)
+        num_models = math.prod(a.size for a in axes if a.splits_batch and a.is_loose)
+        note_hazard(
+            "split_loss",
             "the loss of a batch is not the mean of its examples' losses, and it is "
             f"computed separately for each of {n} parts of a batch: this trains "
             "differently than on one device. If the loss divides by a weight, return "
             "`diamond.Mean(sum, weight)`; if a term compares or pools examples, use "
-            "`diamond.gather_batch`"
+            "`diamond.gather_batch`",
+            is_sure=n > num_models and "loss" in in_training.proven,
         )
     return task._replace(differentiable_gathers=gathered), names, coupled, mode
 
@@ -182,11 +199,17 @@ def _differ(*jaxprs: Any) -> bool:
     return one != other
 
 
-def count_batch_parts(scheme: Scheme, task: Task) -> int:
-    """Returns how many separate calls of the loss share one batch."""
+def list_explicit_axes(scheme: Scheme, task: Task) -> tuple[MeshAxis, ...]:
+    """Returns the mesh's axes, except those over which XLA divides one call."""
     axes = make_mesh_axes(scheme)
     if partition := find_partition(axes, task):
-        axes = tuple(axis for axis in axes if axis not in partition.axes)
+        return tuple(axis for axis in axes if axis not in partition.axes)
+    return axes
+
+
+def count_batch_parts(scheme: Scheme, task: Task) -> int:
+    """Returns how many separate calls of the loss share one batch."""
+    axes = list_explicit_axes(scheme, task)
     num_shards = math.prod(axis.size for axis in axes if axis.splits_batch)
     return num_shards * scheme.train.accumulate * count_microbatches(axes)
 

@@ -289,7 +289,8 @@ def _check_batch(task: Task, shapes: BatchShapes) -> None:
         ) from error
     # JAX has kept the trace from above.
     traced = jax.jit(task.predictions.predict).trace(params, dict(shapes))
-    check_evaluation_draws(traced.jaxpr)
+    # The scheme's losses draw nothing, so every mask is the model's.
+    check_evaluation_draws(traced.jaxpr, shapes={})
 
 
 def _differentiates(task: Task, shapes: BatchShapes) -> bool:

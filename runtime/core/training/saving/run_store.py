@@ -44,7 +44,6 @@ from diamond.runtime.core.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.core.checkpoints.identity import PACKINGS
 from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.core.data.place import Place
-from diamond.runtime.core.tasks.task_optimizer import describe_unread_model
 from diamond.runtime.core.training.engine import Engine
 from diamond.runtime.core.training.saving.places import (
     LOADERS,
@@ -308,11 +307,9 @@ def open_store(
     If no `engine` is given, the session's plan says which parameters are frozen.
     """
     meta, fingerprint = describe_session(session, layout), session.data.fingerprint
-    if session.task.optimizer_traits.has_eval_params:
-        if session.engine is None:
-            warn(as_warning(describe_unread_model("the actor engine and `serve`")))
-        else:
-            meta[identity.EVAL_PARAMS] = True
+    # The actor engine and `serve`, whose sessions have no engine, do not read those.
+    if session.task.optimizer_traits.has_eval_params and session.engine is not None:
+        meta[identity.EVAL_PARAMS] = True
     if fingerprint.checksums:
         meta[identity.CHECKSUMS] = dict(fingerprint.checksums)
     frozen = engine.frozen_tensors if engine else find_frozen_tensors(session.plan)

@@ -5,8 +5,8 @@ from that. A model that changes its gradients by other means would thus train
 differently without any error. Where possible, the guards rewrite such code: `no_grad`
 and `.data` become `detach`, and an assignment to a buffer becomes a write in place.
 They refuse backward hooks, custom `autograd.Function`s, and writes in place that
-autograd does not see. They warn of random numbers from outside PyTorch, which the graph
-stores as constants and repeats at every step.
+autograd does not see. Random numbers from outside PyTorch are a hazard, since the graph
+stores them as constants and repeats them at every step.
 """
 
 import contextlib
@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
+from diamond.runtime.base.console.hazards import note_hazard
 from diamond.runtime.base.console.user_warnings import warn_user
 
 _DETECT_CAUSAL = "torch.nn.modules.transformer._detect_is_causal_mask"
@@ -74,9 +75,10 @@ def guard_forward(
         else:
             warn_user(f"each call forgets `{name}`: keep it of one dtype")
     if _read_generators() != before:
-        warn_user(
+        note_hazard(
+            "repeated_draws",
             "the PyTorch code draws from `random` or `numpy.random`, and every step "
-            "will repeat those numbers: use `torch.rand`"
+            "will repeat those numbers: use `torch.rand`",
         )
 
 

@@ -35,6 +35,7 @@ from diamond.dsl.vocabulary.external_models import imported
 from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG, read_config
 from diamond.dsl.vocabulary.external_models.names import HubModel
 from diamond.dsl.vocabulary.external_models.quantization import find_format
+from diamond.runtime.base.console.hazards import collect_hazards
 from diamond.runtime.base.storage.files import rename
 from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.base.system.notes import as_warning
@@ -88,7 +89,9 @@ SHORT_ROW = 32
 _LEAST_SAVING = 2**38
 
 
-def import_from_hub(model: HubModel, to: Path, log: LogFn, **sizes: int | None) -> str:
+def import_from_hub(
+    model: HubModel, to: Path, log: LogFn, **options: int | None
+) -> str:
     """Works like `import_folder`, once it has fetched a model into the Hub's cache."""
     from diamond.runtime.extensions.external_models.hub.folder import fetch_small_files
     from diamond.runtime.extensions.external_models.hub.library import go_offline
@@ -110,7 +113,7 @@ def import_from_hub(model: HubModel, to: Path, log: LogFn, **sizes: int | None) 
         (path / LISTING_FILE).unlink()  # The layout takes its place.
         go_offline()
         try:
-            return import_folder(path, to, log, **sizes)
+            return import_folder(path, to, log, **options)
         except SetupError as error:
             raise SetupError(str(error).replace(f"{scratch}/", "")) from error
 
@@ -120,11 +123,11 @@ def _ask_for_library(name: str | None) -> SetupError:
     return SetupError(f"`import` needs {name}: {advice}")
 
 
-def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> str:
+def import_folder(folder: Path, to: Path, log: LogFn, **options: int | None) -> str:
     """Converts the model in `folder`, and writes the result to the folder `to`.
 
-    `sizes` are the command's options `classes`, `size` and `length`. The result is an
-    example of a scheme's `data` block that suits the model.
+    `options` are the command's `classes`, `size`, `length` and `allow_missing`.
+    The result is an example of a scheme's `data` block that suits the model.
 
     Raises:
         SetupError: If a library is missing, or the model cannot be converted.
@@ -138,7 +141,10 @@ def import_folder(folder: Path, to: Path, log: LogFn, **sizes: int | None) -> st
             view, new = Path(scratch, "source"), Path(scratch, "new")
             _link_data_files(folder, view)
             new.mkdir()
-            data = _convert(folder, view, new, log, sizes)
+            with collect_hazards() as hazards:
+                data = _convert(folder, view, new, log, options)
+            for hazard in hazards:
+                log(as_warning(hazard.message))
             # The conversion may take minutes, during which someone may have put files
             # into the target.
             _check_folders(folder, target)
@@ -313,7 +319,7 @@ def _verify(
     return compare(stored, x)
 
 
-def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
+def _convert(source: Path, view: Path, to: Path, log: LogFn, options: Any) -> str:
     """Writes and verifies the converted model, and returns a `data` block for it."""
     import torch
 
@@ -326,7 +332,7 @@ def _convert(source: Path, view: Path, to: Path, log: LogFn, sizes: Any) -> str:
     # new output layer, and so the same digest of the folder, by which a site's policy
     # can allow the model.
     torch.manual_seed(0)
-    loaded, about, (entry, call, x, data) = load_model(view, to, log, **sizes)
+    loaded, about, (entry, call, x, data) = load_model(view, to, log, **options)
     model, layout = loaded.model, loaded.layout
     # Diamond reads no other files of the library, and `download/` has their originals.
     for name in {path.name for path in to.iterdir()} - imported.MAX_FILE_BYTES.keys():

@@ -3,8 +3,10 @@
 import contextlib
 import json
 
+import jax
 import jax.numpy as jnp
 import numpy as np
+import optax
 import pytest
 from flax import nnx
 
@@ -84,7 +86,7 @@ def at_coordinator(scheme, root, watcher):
     summary = summaries.summarize(scheme, open_scheme_data(scheme, root), 0)
     gathered = {protocol.SUMMARY: [summary] * 2}
     with open_run(root / "run", scheme.name):
-        (root / "run" / "sites").mkdir()
+        (root / "run" / "sites").mkdir(exist_ok=True)
         record = Record(
             scheme=emit_scheme(scheme), gathered=gathered, format=serve.FORMAT_VERSION
         )
@@ -137,6 +139,33 @@ def start(request, tmp_path, monkeypatch):
 def arrays(name=""):
     file = f"{{site}}{name}.npz"
     return f'arrays {{ file = "{file}"; batch = 8; held_out = 0.1; partition = files }}'
+
+
+def schedule_free(lr):
+    return optax.contrib.schedule_free_sgd(lr)
+
+
+def dropping(model, batch):
+    mask = jax.random.bernoulli(jax.random.key(0), 0.5, (len(batch["x"]), 5))
+    return (model(batch["x"]) * mask).mean()
+
+
+@pytest.mark.parametrize("start", [on_actors, at_coordinator], indirect=True)
+@pytest.mark.parametrize(
+    ("word", "train"),
+    [
+        ("training_point", "loss = spreading; optimizer = schedule_free(lr = 0.1)"),
+        ("held_out_dropout", "loss = dropping"),
+    ],
+)
+def test_hosts_refuse_a_hazard_unless_allowed(start, monkeypatch, word, train):
+    diamond.optimizer(schedule_free), diamond.loss(dropping)
+    monkeypatch.setattr(launch, "open_run", open_run)
+    monkeypatch.setattr(launch, "open_job", lambda *_: kill())
+    data = 'arrays { file = "0.npz"; batch = 8; held_out = 0.2 }'
+    with pytest.raises(InvalidSchemeError, match=rf"`allow = \[{word}\]`"):
+        start(data, train)
+    assert word not in start(data, f"{train}; allow = [{word}]")
 
 
 def test_an_unknown_metric_is_refused(start):

@@ -13,7 +13,7 @@ import contextlib
 import hashlib
 import logging
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +22,7 @@ from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.core.data.dataset import ALL_ROWS, Batch, select_rows
 from diamond.runtime.core.data.prefetch import DEFAULT_DEPTH
 from diamond.runtime.core.data.python.loaders.cursor import Cursor, Position
+from diamond.runtime.core.data.python.loaders.items import Items
 from diamond.runtime.failures import DataError
 
 # Each worker of a loader has a state of its own, so one batch would not test them all.
@@ -90,7 +91,7 @@ class LoaderBatches:
 
     Args:
         cursor: Reads the loader.
-        read_next: Makes the next batch from the cursor's items.
+        items: Makes batches from the cursor's items.
         num_rows: The number of examples in such a batch.
         item_rows: The number of examples in one item.
         share: The part of the global batch that these batches are.
@@ -100,14 +101,14 @@ class LoaderBatches:
     def __init__(
         self,
         cursor: Cursor,
-        read_next: Callable[[Cursor], Batch],
+        items: Items,
         num_rows: int,
         item_rows: int,
         share: Share,
         *,
         is_repeatable: bool,
     ) -> None:
-        self._cursor, self._read_next, self._share = cursor, read_next, share
+        self._cursor, self._items, self._share = cursor, items, share
         self._num_rows, self._item_rows = num_rows, item_rows
         self._is_repeatable, self._lock = is_repeatable, threading.Lock()
         self._origin = self._saved = _Mark(0, cursor.origin)
@@ -189,6 +190,21 @@ class LoaderBatches:
             self._saved = self._origin._replace(batch=index)
             self._next, self._recent = None, {}
 
+    def estimate_lost_share(self) -> float:
+        """Returns the share of the first examples that short batches would lose."""
+        if not self._items.are_batches:
+            return 0.0
+        # An unreadable batch is left to the run, which first saves the steps before it.
+        with self._lock, contextlib.suppress(DataError), as_data_error("the loader"):
+            self._move(self._origin)
+            self._next = None  # The next batch is found from the beginning again.
+            return self._items.estimate_lost_share(self._num_rows, self._cursor)
+        return 0.0
+
+    def allow_short_batches(self) -> None:
+        """Has short batches left out without a warning."""
+        self._items.warns = False
+
     def _has_passed(self, index: int) -> bool:
         return self._next is None or index < self._next.batch
 
@@ -212,7 +228,7 @@ class LoaderBatches:
             raise self._error
         try:
             with as_data_error(f"batch {index} of the loader cannot be read"):
-                batch = self._read_next(self._cursor)
+                batch = self._items.read_batch(self._num_rows, self._cursor)
                 self._next = _Mark(index + 1, self._cursor.tell())
         except DataError as error:
             self._error = error

@@ -20,6 +20,8 @@ from diamond.runtime.core.data.python.user_rows import make_example_template
 # Held-out data is kept in memory, so a loader that exceeds this is taken as endless.
 MAX_HELD_OUT_ITEMS = 100_000
 MAX_HELD_OUT_BYTES = 2**31
+# A new run reads this many batches in advance, to see how many of them are short.
+NUM_SAMPLED_BATCHES = 32
 
 
 @dataclass
@@ -30,12 +32,13 @@ class Items:
         template: The structure of an item, before padding.
         forms: How to read its arrays.
         are_batches: Whether an item is a batch, and not an example.
+        warns: Whether the next short batch gets a warning.
     """
 
     template: Template
     forms: Forms
     are_batches: bool
-    _has_warned: bool = False
+    warns: bool = True
 
     @classmethod
     def like(cls, item: Any, pad_to: Any, *, are_batches: bool) -> Items:
@@ -61,14 +64,27 @@ class Items:
             if cursor.epoch > last_epoch:
                 raise ValueError(f"a whole epoch has no batch of {num_rows} examples")
             # A state that has lost a shuffle buffer makes a short batch by itself.
-            if not (self._has_warned or cursor.is_tentative):
-                self._has_warned = True
+            if self.warns and not cursor.is_tentative:
+                self.warns = False
                 warn_user(
                     f"the loader's batches with fewer than {num_rows} examples are "
                     "left out, since all steps have one shape: have it drop or fill "
                     "them, or yield single examples and pass `batch`"
                 )
         return batch
+
+    def estimate_lost_share(self, num_rows: int, cursor: Cursor) -> float:
+        """Returns the share of the next examples that `read_batch` would leave out.
+
+        A short last batch of an epoch is usual, and does not count as lost.
+        """
+        sizes, epoch = [], cursor.epoch
+        while len(sizes) <= NUM_SAMPLED_BATCHES:
+            item = next(cursor)
+            if cursor.epoch != epoch:
+                break
+            sizes.append(count_examples(self.convert([item])))
+        return sum(size for size in sizes[:-1] if size < num_rows) / max(sum(sizes), 1)
 
     def read_held_out(self, loader: Any) -> Batch:
         """Reads all items of a loader that ends, and that needs no state."""
