@@ -78,7 +78,8 @@ class Items:
 
         A short last batch of an epoch is usual, and does not count as lost.
         """
-        sizes, epoch = [], cursor.epoch
+        sizes: list[int] = []
+        epoch = cursor.epoch
         while len(sizes) <= NUM_SAMPLED_BATCHES:
             item = next(cursor)
             if cursor.epoch != epoch:
