@@ -213,7 +213,7 @@ class Train(Term):
         choices=("none", "int8", "fp8"),
     )
     allow: tuple[str, ...] = arg(
-        "hazards of your own code that a new run accepts and would otherwise refuse",
+        "hazards of your own code or of changed data, which a run would refuse",
         default=(),
         choices=(
             "split_loss",
@@ -222,6 +222,7 @@ class Train(Term):
             "repeated_draws",
             "training_point",
             "short_batches",
+            "new_split",
         ),
     )
 

@@ -18,6 +18,7 @@ HazardKind = Literal[
     "repeated_draws",
     "training_point",
     "short_batches",
+    "new_split",
 ]
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from diamond.dsl.vocabulary import Chats, Scheme, Text
+from diamond.dsl.vocabulary.data import Arrays, Images, Table
 from diamond.dsl.vocabulary.queries.roles import count_sites, get_partition
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peers import fail_together, gather_results
@@ -113,6 +114,26 @@ def resume_loader(
     with fail_together(peers):
         own_first = [*entries[peers.rank :], *entries[: peers.rank]]
         loader.resume(next_batch, own_first, may_restart=may_change)
+
+
+def check_new_split(scheme: Scheme) -> None:
+    """Refuses a change of examples whose held-out fraction goes by their positions.
+
+    Equal rows are common in a table, so a split by content would bias both sides.
+    """
+    data = scheme.data
+    if (
+        not isinstance(data, Table | Arrays | Images)
+        or "new_split" in scheme.train.allow
+    ):
+        return
+    is_by_time = isinstance(data, Table) and data.time
+    if isinstance(data.held_out, float) and data.held_out and not is_by_time:
+        raise SetupError(
+            "the changed data would be split anew, so the run could hold out examples "
+            "that it has trained on: name new examples as `held_out`, set `held_out = "
+            "0`, or accept too low a loss with `allow = [new_split]` in `train`"
+        )
 
 
 def warn_of_new_split(old: Scheme, new: Scheme, saved: Meta, note: NoteFn) -> None:
