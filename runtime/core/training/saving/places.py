@@ -20,8 +20,12 @@ from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import RunDirectory, format_step_name
 from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.core.checkpoints import manifest
-from diamond.runtime.core.checkpoints.identity import Meta, read_saved_scheme
-from diamond.runtime.core.data.dataset import Fingerprint, StatefulBatches
+from diamond.runtime.core.checkpoints.identity import (
+    Meta,
+    read_saved_scheme,
+    read_strings,
+)
+from diamond.runtime.core.data.dataset import CONTENTS_KEY, Fingerprint, StatefulBatches
 from diamond.runtime.core.data.open import find_context
 from diamond.runtime.core.data.place import BatchSize, Place, parse_sizes
 from diamond.runtime.core.training.skipped_batches import SkippedBatches
@@ -116,16 +120,20 @@ def resume_loader(
         loader.resume(next_batch, own_first, may_restart=may_change)
 
 
-def check_new_split(scheme: Scheme) -> None:
+def check_new_split(scheme: Scheme, saved: Meta, current: Meta) -> None:
     """Refuses a change of examples whose held-out fraction goes by their positions.
 
     Equal rows are common in a table, so a split by content would bias both sides.
+    Data in which no file has a former name is taken to be new.
     """
     data = scheme.data
     if (
         not isinstance(data, Table | Arrays | Images)
         or "new_split" in scheme.train.allow
     ):
+        return
+    names = read_strings(saved, "fields").keys() & current["fields"].keys()
+    if not any(CONTENTS_KEY in name for name in names):
         return
     is_by_time = isinstance(data, Table) and data.time
     if isinstance(data.held_out, float) and data.held_out and not is_by_time:

@@ -292,7 +292,7 @@ def find_start(
     if store.place and step is not None:
         check_place(store.place, store.fingerprint, step, saved)
     if any(CONTENTS_KEY in line.partition(": saved ")[0] for line in start.changes):
-        check_new_split(start.current_scheme)
+        check_new_split(start.current_scheme, saved, store.meta)
         warn_of_new_split(start.saved_scheme, start.current_scheme, saved, note)
     store.load_checksums()
     if loader := store.fingerprint.loader:
