@@ -89,6 +89,11 @@ class Patience(Term):
     evaluations: int = arg("evaluations without improvement", default=5, minimum=1)
     metric: str = metric_arg()
     better: str | None = better_arg()
+    result: str | None = arg(
+        "the step that a run without `keep` ends with; by default the best",
+        default=None,
+        choices=("best", "last"),
+    )
 
 
 @record

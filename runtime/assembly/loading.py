@@ -28,7 +28,6 @@ from diamond.dsl.vocabulary.queries.roles import (
 )
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.assembly.network_trust import describe_secret, is_exposed
 from diamond.runtime.assembly.pretrained import has_base
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peers import fail_together, gather_results
@@ -146,16 +145,13 @@ def keep_former_defaults(
     if run_dir is None:
         return scheme, {}
     began_in = peers.run_on_first(RunDirectory(run_dir).find_first_format)
+    if began_in is None or began_in > former_defaults.LAST_FORMAT:
+        return scheme, {}
     stated = former_defaults.state_former_defaults(
         scheme, began_in, has_own_model=parts.model is not None
     )
     if stated != scheme:
-        note(former_defaults.describe_kept(scheme))
-    # A later start may need the former trust in the network, even if this one does not.
-    may_need_trust = is_exposed(peers) or describe_secret(scheme)
-    trusting = former_defaults.state_former_trust(stated, began_in)
-    if (trusting if may_need_trust else stated) == scheme:
-        return scheme, {}
+        note(former_defaults.describe_kept(scheme, stated))
     return stated, {"format": former_defaults.LAST_FORMAT}
 
 

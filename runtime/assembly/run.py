@@ -80,6 +80,7 @@ def run_session(
     pauses: Callable[[int], bool] | None = None,
     ledger_dir: Path | None = None,
     branch_from: Path | None = None,
+    is_vetted: bool = False,
 ) -> TrainingResult:
     """Trains a session, resuming from the latest checkpoint in `out` if there is one.
 
@@ -96,6 +97,8 @@ def run_session(
             is keyed by its *ledger*, the file that records how many bytes have been
             sent under it.
         profile: Whether to write JAX's trace of a few steps to the run directory.
+        is_vetted: Whether the caller has refused likely mistakes in the data and the
+            code, as a sweep does once for all its trials.
         pauses: A function that is asked after each step whether to save and stop, as
             when a sweep turns to another trial.
         ledger_dir: The directory for the ledger of the scheme's own policy, if several
@@ -181,8 +184,9 @@ def run_session(
     opened_run = open_run(out, scheme.name, peers, steps, stop, progress.note)
     with opened_run as run, explain_memory:
         check_sites(session, run, progress.note)
-        check_new_table(session, run)
-        is_new = not peers.run_on_first(run.list_saved_steps)
+        is_new = not (is_vetted or peers.run_on_first(run.list_saved_steps))
+        if is_new:
+            check_new_table(session, run)
         with fail_together(peers):  # Each process may have a loader of its own.
             check_hazards(session, progress.note, is_new=is_new)
         peers.run_on_first(lambda: check_new_codecs(scheme, run))

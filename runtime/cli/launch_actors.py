@@ -19,6 +19,7 @@ from diamond.dsl.support import check_option_support, choose_replica_runner
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import HostedPipeline, find_hosted_pipeline
 from diamond.dsl.vocabulary.queries.members import count_member_devices
+from diamond.dsl.vocabulary.queries.selection import keep_best_of_stop
 from diamond.runtime.actors.check import check_host_count
 from diamond.runtime.actors.launch import launch_islands
 from diamond.runtime.actors.transports.interface import Transport
@@ -28,6 +29,7 @@ from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.console.progress_bar import open_progress
 from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage import lock
+from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.base.system.plugin_errors import is_module_name
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
@@ -38,6 +40,7 @@ from diamond.runtime.devices import check_tpus_unshared
 from diamond.runtime.failures import SetupError
 from diamond.runtime.gpus import check_member_fits
 from diamond.runtime.tools.monitoring.tensorboard import tensorboard
+from diamond.runtime.upgrade.former_defaults import state_former_defaults
 
 
 def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
@@ -52,6 +55,10 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         SetupError: If `--hosts` counts neither replicas nor stages, an option is
             unsupported, or `--ray` is given but Ray is not installed.
     """
+    # Stages are planned from this scheme, and not from that of a session.
+    find_run_storage(run_dir).refresh()
+    began_in = RunDirectory(run_dir).find_first_format()
+    scheme = keep_best_of_stop(state_former_defaults(scheme, began_in))
     hosted = _find_stages(scheme, args.hosts.maximum)
     runner = "stages" if hosted else choose_replica_runner(scheme)
     check_option_support(_list_options(run_dir, args), runner, SetupError)

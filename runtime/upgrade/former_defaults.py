@@ -37,8 +37,10 @@ def _find_former_values(term: object, scheme: Scheme) -> dict[str, Any]:
             return {"markup": "learn", "max_lost": 1.0, **between}
         case Expert() if isinstance(scheme.model, Transformer):
             return {"capacity": 1.25}
-        case Best() | Patience() | Population() if not has_direction(term.metric):
-            return {"better": "higher"}
+        case Best() | Patience() | Population():
+            values = {} if has_direction(term.metric) else {"better": "higher"}
+            is_result = isinstance(term, Patience) and not scheme.train.keep
+            return values | ({"result": "last"} if is_result else {})
     return {}
 
 
@@ -81,16 +83,20 @@ def omit_former_defaults(scheme: Scheme) -> Scheme:
     return _change_settings(scheme, lambda own, former: None if own == former else own)
 
 
-def describe_kept(scheme: Scheme) -> str:
-    """Tells which settings `state_former_defaults` adds to a scheme."""
-    strategies = (clause.strategy for clause in scheme.parallelism)
+def describe_kept(written: Scheme, stated: Scheme) -> str:
+    """Tells which settings `state_former_defaults` has added to a scheme."""
+
+    def list_terms(scheme: Scheme) -> list[Any]:
+        strategies = (clause.strategy for clause in scheme.parallelism)
+        return [scheme.data, scheme.train.keep, scheme.train.stop, *strategies]
+
     settings = dict.fromkeys(
         f"{name} = {value}"
-        for term in (scheme.data, scheme.train.keep, scheme.train.stop, *strategies)
-        for name, value in _find_former_values(term, scheme).items()
-        if getattr(term, name) is None
+        for old, new in zip(list_terms(written), list_terms(stated), strict=True)
+        for name, value in _find_former_values(old, written).items()
+        if getattr(old, name) != getattr(new, name)
     )
-    return f"this run keeps {join_words([*settings], 'and')}, with which it began"
+    return f"this run keeps {join_words(settings, 'and')}, with which it began"
 
 
 def _change_settings(scheme: Scheme, choose: Callable[[Any, Any], Any]) -> Scheme:

@@ -484,6 +484,7 @@ RECORDERS = {
     "scaled": record_stopped,
     "scaled_sweep": record_sweep,
     "experts": record_stopped,
+    "noisy": record_stopped,
     "chats": record_chats,
     "nf4": record_stopped,
     "odd_zero": record_stopped,

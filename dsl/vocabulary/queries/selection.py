@@ -19,7 +19,7 @@ def keep_best_of_stop(scheme: Scheme) -> Scheme:
         Best(metric='f1', better=None)
     """
     train = scheme.train
-    if train.keep or not (train.stop and train.evaluate):
+    if train.keep or not (train.stop and train.evaluate) or train.stop.result == "last":
         return scheme
     keep = Best(train.stop.metric, train.stop.better)
     return replace(scheme, train=replace(train, keep=keep))

@@ -24,7 +24,6 @@ from diamond.dsl.needs import Option
 from diamond.dsl.support import check_option_support
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.dsl.vocabulary.queries.selection import keep_best_of_stop
 from diamond.runtime.base.processes.elastic import ElasticMesh, find_elastic_mesh
 from diamond.runtime.base.processes.layout import count_local_devices
 from diamond.runtime.base.storage.bucket_paths import show_urls
@@ -241,7 +240,7 @@ def launch(**values: Any) -> None:
     if args.engine == "actors":
         from diamond.runtime.cli.launch_actors import launch_actors
 
-        launch_actors(keep_best_of_stop(scheme), run_dir, args)
+        launch_actors(scheme, run_dir, args)
     else:
         _launch_mesh(scheme, (source_map.file, *source_map.bases), run_dir, args)
 

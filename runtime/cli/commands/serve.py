@@ -18,7 +18,6 @@ from diamond.dsl.support import (
     check_served_support,
     choose_served_runner,
 )
-from diamond.dsl.vocabulary.queries.selection import keep_best_of_stop
 from diamond.runtime.base.storage.run_layout import split_checkpoint
 from diamond.runtime.base.storage.steps_at_risk import StepRange
 from diamond.runtime.cli import options
@@ -204,7 +203,6 @@ def serve(
     from diamond.runtime.tools.monitoring.live import describe_awaited
 
     scheme, source_map = load_scheme(file, overrides)
-    scheme = keep_best_of_stop(scheme)
     runner = choose_served_runner(scheme, num_hosts)
     with source_map.locate_errors():
         check_served_support(scheme, runner, InvalidSchemeError, SetupError)

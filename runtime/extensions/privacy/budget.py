@@ -52,6 +52,7 @@ from diamond.runtime.extensions.privacy.spare_steps import (
 )
 from diamond.runtime.extensions.privacy.units import check_units, name_unit
 from diamond.runtime.failures import DataError, SetupError
+from diamond.runtime.upgrade.former_defaults import omit_former_defaults
 
 # The ledgers store `Sampling.max_sample` under this name.
 _MAX_SAMPLE = "padded rows of a part"
@@ -323,7 +324,8 @@ def open_batches(
     if has_noisy_metrics(scheme):
         wanted.evaluations = count_allowed_evaluations(scheme.train)
         # Other settings could hold out a row that earlier steps have trained on.
-        numbers["data"] = format_term(unset_waivers(scheme.data))
+        # Budgets of earlier releases leave out what was then a default.
+        numbers["data"] = format_term(unset_waivers(omit_former_defaults(scheme).data))
         # So could the same rows in another order, or under other IDs. Nothing tells
         # those from corrected values, so the files must not change at all.
         if is_served:

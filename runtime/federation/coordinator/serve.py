@@ -22,6 +22,7 @@ from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import is_masked
+from diamond.dsl.vocabulary.queries.selection import keep_best_of_stop
 from diamond.runtime.actors.event_loop import POLL_SECONDS, run_event_loop
 from diamond.runtime.actors.journal import Journal
 from diamond.runtime.actors.result import collect_result
@@ -245,7 +246,8 @@ def _choose_serving(scheme: Scheme, options: ServeOptions) -> Serving[Any]:
         num_hosts = num_hosts or recall_hosts(scheme, origin)
         record = record if record.scheme else read_record(origin)
     began_in = record.format if record.saved else None
-    return choose_serving(state_former_defaults(scheme, began_in), num_hosts)
+    scheme = keep_best_of_stop(state_former_defaults(scheme, began_in))
+    return choose_serving(scheme, num_hosts)
 
 
 def _serve(

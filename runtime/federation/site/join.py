@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from diamond.dsl.support import check_branch_support
+from diamond.dsl.vocabulary.queries.selection import keep_best_of_stop
 from diamond.runtime.actors.messages import Layouts
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.assembly.run_storage import open_root
@@ -230,7 +231,7 @@ class _Site:
         state = self._state
         site = self._state.identity.site
         scheme = state.options.load(state.dialog.text)
-        scheme = state_former_defaults(scheme, state.offer.format)
+        scheme = keep_best_of_stop(state_former_defaults(scheme, state.offer.format))
         scheme = rules.keep_unit(scheme, state.progress.note)
         num_hosts = state.dialog.hosts
         has_policy = bool(state.options.policies)

@@ -80,7 +80,9 @@ def identify_training(
     # Journals of format 4 know their trainings by the spelling of their time.
     spelled = omit_former_defaults(session.scheme)
     run = describe_run(spelled, "mesh", fingerprint.digests, session.user_parts)
-    if state_former_defaults(session.scheme, LAST_FORMAT) != session.scheme:
+    is_own = session.parts.model is not None
+    stated = state_former_defaults(session.scheme, LAST_FORMAT, has_own_model=is_own)
+    if stated != session.scheme:
         run["fields"]["defaults"] = LAST_FORMAT + 1
     del run["fields"]["train.seed"], run["versions"]["python"]
     run["versions"]["diamondc"] = TRAINING_VERSION

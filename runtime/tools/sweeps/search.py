@@ -31,8 +31,10 @@ from diamond.dsl.vocabulary import Best, Scheme
 from diamond.dsl.vocabulary.evaluation import is_lower_better
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.vary import Choice, Domain, shorten_path
+from diamond.runtime.assembly.preflight import check_hazards, check_new_table
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.processes import ALONE, Peers
+from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.storage.run_layout import (
     JOURNAL_FILE,
     PRIVACY_FILE,
@@ -163,7 +165,7 @@ class Search(Standings):
     def __init__(self, subject: Subject, options: Options, note: LogFn) -> None:
         scheme = subject.start.scheme
         self.subject, self.options = subject, options
-        self._criterion = criterion = options.criterion or scheme.train.keep or Best()
+        criterion = options.criterion or scheme.train.keep or Best()
         sign = 1 if is_lower_better(criterion) else -1
         super().__init__(scheme.name, criterion.metric, sign, subject.domains)
         self.history: list[tuple[float, float]] = []
@@ -189,7 +191,9 @@ class Search(Standings):
 
         def opener(scheme: Scheme) -> Session:
             return open_session(
-                state_former_defaults(scheme, began_in),
+                state_former_defaults(
+                    scheme, began_in, has_own_model=options.parts.model is not None
+                ),
                 root,
                 num_devices=count_trial_devices(scheme, options.num_devices),
                 peers=options.peers,
@@ -202,14 +206,19 @@ class Search(Standings):
         self.programs = Programs(opener, paths, self._take_shortcuts)
         with keep_precision(), source_map.locate_errors():
             session = self.programs.prepare(scheme)
-            check_measurable(session, make_target(self._criterion, 0))
+            keep = state_former_defaults(scheme, began_in).train.keep
+            check_measurable(
+                session, make_target(options.criterion or keep or Best(), 0)
+            )
             self.held_out = hash_held_out(session)
             training = identify_training(session, root, options.plugins, self.held_out)
             code = training.code | _digest_listed_code(subject, opener)
         # These decide how a run ends, although not what it computes at a step.
         train = session.scheme.train
+        # Journals of format 4 know `stop` without its `result`.
         keep, stop = scheme.train.keep, scheme.train.stop
-        rules = train.seed, train.evaluate, keep, stop, train.non_finite
+        spelled = stop and repr(stop).replace(", result=None", "")
+        rules = train.seed, train.evaluate, keep, spelled, train.non_finite
         parts = [self.metric, self.sign, options.prunes, rules]
         parts += [subject.domains, _hash_listed_files(subject.domains, root)]
 
@@ -227,6 +236,10 @@ class Search(Standings):
         )
         self._stored_name = TrainingName(*chosen)
         self.directory = options.out / f"{scheme.name}-{self._stored_name.name}"
+        if began_in is None:  # A trial that is refused would count as failed for good.
+            with source_map.locate_errors(), fail_together(options.peers):
+                check_hazards(session, note, is_new=True)
+            check_new_table(session, RunDirectory(self.directory))
         if options.peers.run_on_first(self._is_from_earlier_release):
             # Its trials go on with the arithmetic that they began with.
             self.programs = Programs(opener, paths, lambda session: session)

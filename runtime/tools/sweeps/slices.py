@@ -121,7 +121,12 @@ class Slice(Progress):
         self._resuming_since = self._clock()
         try:
             result = run_session(
-                session, out, self, pauses=self._should_pause, ledger_dir=out.parent
+                session,
+                out,
+                self,
+                pauses=self._should_pause,
+                ledger_dir=out.parent,
+                is_vetted=True,
             )
         except _PrunedError:
             return Outcome("pruned")

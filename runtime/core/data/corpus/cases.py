@@ -33,15 +33,15 @@ def report_cases(
     if case := cases.get("bytes"):
         count = format_count(case[0], "file")
         log(f"{case[1]}{case[2]}; training on the raw bytes of {count} of this kind")
-    total = sum(cases.get(kind, (0,))[0] for kind in ("record", "empty", "lacking"))
-    # An empty text is no loss, whereas a missing one is probably in another field.
-    if (case := cases.get("lacking")) and case[0] > get_max_lost(config) * total:
+    total = sum(cases.get(kind, (0,))[0] for kind in ("record", "empty", "blank"))
+    # A blank text is no loss, whereas a missing one is probably in another field.
+    if (case := cases.get("empty")) and case[0] > get_max_lost(config) * total:
         raise DataError(
             f"{case[0]:,} of {total:,} records have no text (first: {case[1]}, "
             f"{case[2]}): name the `field` that has it, or accept the loss with "
             "`max_lost = 100 %`"
         )
-    if blank := [x for kind, x in cases.items() if kind in ("lacking", "empty")]:
+    if blank := [x for kind, x in cases.items() if kind in ("empty", "blank")]:
         log(
             f"left out {sum(x[0] for x in blank):,} of {total:,} records without text "
             f"(first: {blank[0][1]}, {blank[0][2]})"

@@ -112,7 +112,7 @@ def read_records(path: Path, field: str, drops_invalid: bool) -> Iterator[Passag
         if isinstance(text, list):
             yield Passage(b"", True, place, (("record", place),), text)
         elif not text or text.isspace():
-            kind = "lacking" if record.get(field) is None else "empty"
+            kind = "empty" if record.get(field) is None else "blank"
             yield Passage(b"", notes=((kind, place),))
         elif len(text) <= MAX_RECORD_BYTES:
             yield Passage(text, True, place, (("record", place),))

@@ -23,9 +23,8 @@ from diamond.runtime.core.checkpoints import manifest
 from diamond.runtime.core.checkpoints.identity import (
     Meta,
     read_saved_scheme,
-    read_strings,
 )
-from diamond.runtime.core.data.dataset import CONTENTS_KEY, Fingerprint, StatefulBatches
+from diamond.runtime.core.data.dataset import Fingerprint, StatefulBatches
 from diamond.runtime.core.data.open import find_context
 from diamond.runtime.core.data.place import BatchSize, Place, parse_sizes
 from diamond.runtime.core.training.skipped_batches import SkippedBatches
@@ -120,25 +119,28 @@ def resume_loader(
         loader.resume(next_batch, own_first, may_restart=may_change)
 
 
-def check_new_split(scheme: Scheme, saved: Meta, current: Meta) -> None:
-    """Refuses a change of examples whose held-out fraction goes by their positions.
+def check_new_split(old: Scheme, new: Scheme, *, has_other_contents: bool) -> None:
+    """Refuses a change after which examples that were trained on could be held out.
 
-    Equal rows are common in a table, so a split by content would bias both sides.
-    Data in which no file has a former name is taken to be new.
+    Only conversations are split by content. Equal rows are common in a table, where
+    that would bias both sides.
     """
-    data = scheme.data
-    if (
-        not isinstance(data, Table | Arrays | Images)
-        or "new_split" in scheme.train.allow
-    ):
+    data = new.data
+    if not isinstance(data, Table | Arrays | Images | Chats):
         return
-    names = read_strings(saved, "fields").keys() & current["fields"].keys()
-    if not any(CONTENTS_KEY in name for name in names):
+    if isinstance(data.held_out, str) or not data.held_out:
         return
-    is_by_time = isinstance(data, Table) and data.time
-    if isinstance(data.held_out, float) and data.held_out and not is_by_time:
+    before = getattr(old.data, "held_out", 0)
+    is_raised = isinstance(before, str) or data.held_out > before
+    match old.data, data:
+        case Chats() as was, Chats() as now:
+            is_stable = "position" not in (was.split, now.split)
+        case _:
+            is_stable = isinstance(data, Table) and bool(data.time)
+    is_moved = is_raised or (has_other_contents and not is_stable)
+    if is_moved and "new_split" not in new.train.allow:
         raise SetupError(
-            "the changed data would be split anew, so the run could hold out examples "
+            "the data would be split anew, so the run could hold out examples "
             "that it has trained on: name new examples as `held_out`, set `held_out = "
             "0`, or accept too low a loss with `allow = [new_split]` in `train`"
         )

@@ -291,8 +291,15 @@ def find_start(
         note(FORMER_BEST_NOTE.format(step=best))
     if store.place and step is not None:
         check_place(store.place, store.fingerprint, step, saved)
-    if any(CONTENTS_KEY in line.partition(": saved ")[0] for line in start.changes):
-        check_new_split(start.current_scheme, saved, store.meta)
+    changed = [line.partition(": saved ")[0] for line in start.changes]
+    has_other_contents = any(CONTENTS_KEY in name for name in changed)
+    if has_other_contents or "data" in changed:
+        check_new_split(
+            start.saved_scheme,
+            start.current_scheme,
+            has_other_contents=has_other_contents,
+        )
+    if has_other_contents:
         warn_of_new_split(start.saved_scheme, start.current_scheme, saved, note)
     store.load_checksums()
     if loader := store.fingerprint.loader:

@@ -92,7 +92,8 @@ def train_on_scale(root, scale, steps, batch=4):
     scheme, _ = load_text(
         f'data table {{ files = "{scale}.csv"; target = y; batch = {batch}\n'
         "scale = standard }\n"
-        f"model mlp {{ width = 4 }}; train {{ steps = {steps}; archive = 2 }}"
+        "model mlp { width = 4 }\n"
+        f"train {{ steps = {steps}; archive = 2; allow = [new_split] }}"
     )
     diamond.run(scheme, root / "run", root=root, change=True)
 

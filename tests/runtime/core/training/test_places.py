@@ -144,16 +144,20 @@ def test_sites_that_add_text_are_warned_of_their_held_out_text(tmp_path, capsys)
 
 
 def test_a_table_with_a_further_file_is_not_split_anew_unasked(tmp_path):
-    def train(num_rows, settings):
+    def train(num_rows, settings, held_out=0.1):
         rows = "".join(f"{i % 7},{i % 2}\n" for i in range(num_rows))
         (tmp_path / f"{num_rows}.csv").write_text(f"x,y\n{rows}")
         scheme = diamond.loads(f"""
             model mlp {{ width = 2; layers = 1 }}; train {{ {settings} }}
-            data table {{ files = "*.csv"; target = y; batch = 4 }}
+            data table {{
+              files = "*.csv"; target = y; batch = 4; held_out = {held_out}
+            }}
         """)
         return diamond.run(scheme, tmp_path / "run", tmp_path, change=True)
 
     train(20, "steps = 1")
+    with pytest.raises(diamond.Failure, match="split anew"):
+        train(20, "steps = 2", held_out=0.5)
     with pytest.raises(diamond.Failure, match=r"split anew.*allow = \[new_split\]"):
         train(21, "steps = 2")
     assert train(21, "steps = 2; allow = [new_split]").steps == 2
