@@ -223,6 +223,7 @@ class Train(Term):
             "training_point",
             "short_batches",
             "new_split",
+            "new_inputs",
         ),
     )
 

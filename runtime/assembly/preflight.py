@@ -5,6 +5,7 @@ evaluation, perhaps hours into the run.
 """
 
 import contextlib
+import json
 from collections.abc import Iterator
 
 import jax
@@ -44,6 +45,7 @@ from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
+    SetupError,
     format_reason,
     wrap_value_errors,
 )
@@ -141,6 +143,28 @@ def check_new_table(session: Session, run: RunDirectory) -> None:
 
         with fail_together(session.peers):  # A small site may hold out no row.
             refuse_unused_rows(session)
+
+
+def check_changed_inputs(session: Session, trained: RunDirectory) -> None:
+    """Refuses data that would give the weights in `trained` other inputs or classes."""
+    if "new_inputs" in session.scheme.train.allow:
+        return
+    old, new = trained.read_inputs(), json.loads(json.dumps(session.inputs))
+    changes = []
+    if old.get("classes") and new.get("classes") not in (None, old["classes"]):
+        changes.append("the classes are others, or in another order")
+    if isinstance(table := session.scheme.data, Table):
+        from diamond.runtime.extensions.tables.changed_inputs import (
+            iter_changed_columns,
+        )
+
+        changes += iter_changed_columns(table, old, new)
+    if changes:
+        raise SetupError(
+            f"the trained weights do not fit the changed data, since {changes[0]}: "
+            "train in a new directory, or have them learn anew with `allow = "
+            "[new_inputs]` in `train`"
+        )
 
 
 def check_hazards(session: Session, note: LogFn, *, is_new: bool) -> None:

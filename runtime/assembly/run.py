@@ -30,6 +30,7 @@ from diamond.runtime.assembly.methods import (
 )
 from diamond.runtime.assembly.overview import has_virtual_devices
 from diamond.runtime.assembly.preflight import (
+    check_changed_inputs,
     check_hazards,
     check_new_codecs,
     check_new_table,
@@ -46,6 +47,8 @@ from diamond.runtime.base.storage.run_layout import (
     DISCLOSURES,
     PLANNED_MEMORY,
     VIRTUAL_DEVICES,
+    RunDirectory,
+    split_checkpoint,
 )
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.checkpoints import abstract_state
@@ -187,6 +190,11 @@ def run_session(
         is_new = not (is_vetted or peers.run_on_first(run.list_saved_steps))
         if is_new:
             check_new_table(session, run)
+        if may_change and (branch_from or not is_new):
+            origin = split_checkpoint(branch_from)[0] if is_new and branch_from else out
+            peers.run_on_first(
+                lambda: check_changed_inputs(session, RunDirectory(origin))
+            )
         with fail_together(peers):  # Each process may have a loader of its own.
             check_hazards(session, progress.note, is_new=is_new)
         peers.run_on_first(lambda: check_new_codecs(scheme, run))

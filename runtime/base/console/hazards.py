@@ -19,6 +19,7 @@ HazardKind = Literal[
     "training_point",
     "short_batches",
     "new_split",
+    "new_inputs",
 ]
 
 

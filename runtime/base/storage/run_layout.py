@@ -300,6 +300,13 @@ class RunDirectory:
         with wrap_os_errors(f"{self.path} cannot be used: `{RUN_INFO_FILE}`"):
             files.write_atomic(self.path, RUN_INFO_FILE, text.encode())
 
+    def read_inputs(self) -> dict[str, Any]:
+        """Returns `inputs.json`, or nothing if it is absent or damaged."""
+        with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
+            data = files.read_regular(self.path, INPUTS_FILE, MAX_INPUTS_BYTES)
+            return check_type(dict, parse_json(data))
+        return {}
+
     def write_inputs(
         self,
         inputs: Mapping[str, Any],

@@ -135,8 +135,11 @@ def check_new_split(old: Scheme, new: Scheme, *, has_other_contents: bool) -> No
     match old.data, data:
         case Chats() as was, Chats() as now:
             is_stable = "position" not in (was.split, now.split)
+        case Table() as earlier, Table() as table:
+            is_stable = bool(table.time) and earlier.time == table.time
+            is_raised |= (earlier.time, earlier.group) != (table.time, table.group)
         case _:
-            is_stable = isinstance(data, Table) and bool(data.time)
+            is_stable = False
     is_moved = is_raised or (has_other_contents and not is_stable)
     if is_moved and "new_split" not in new.train.allow:
         raise SetupError(

@@ -93,7 +93,7 @@ def train_on_scale(root, scale, steps, batch=4):
         f'data table {{ files = "{scale}.csv"; target = y; batch = {batch}\n'
         "scale = standard }\n"
         "model mlp { width = 4 }\n"
-        f"train {{ steps = {steps}; archive = 2; allow = [new_split] }}"
+        f"train {{ steps = {steps}; archive = 2; allow = [new_split, new_inputs] }}"
     )
     diamond.run(scheme, root / "run", root=root, change=True)
 

@@ -161,3 +161,30 @@ def test_a_table_with_a_further_file_is_not_split_anew_unasked(tmp_path):
     with pytest.raises(diamond.Failure, match=r"split anew.*allow = \[new_split\]"):
         train(21, "steps = 2")
     assert train(21, "steps = 2; allow = [new_split]").steps == 2
+
+
+@pytest.mark.parametrize(
+    ("rows", "reason"),
+    [
+        ("1,north,no\n3,west,yes\n", "`ward` has other categories"),
+        ("1,east,yes\n3,north,zero\n", "the classes are others"),
+        ("2,east,no\n4,north,yes\n", "`x` has another mean"),
+    ],
+)
+def test_trained_weights_get_no_other_inputs_unasked(rows, reason, tmp_path):
+    def train(name, rows, steps):
+        (tmp_path / name).write_text(f"x,ward,y\n{rows * 4}")
+        scheme = diamond.loads(f"""
+            model mlp {{ width = 2; layers = 1 }}; train {{ steps = {steps} }}
+            data table {{
+              files = "{name}"; target = y; categories = [ward]; scale = standard
+              batch = 4; held_out = 0
+            }}
+        """)
+        return diamond.run(scheme, tmp_path / "run", tmp_path, change=True)
+
+    first = "1,east,no\n3,north,yes\n"
+    train("a.csv", first, 1)
+    with pytest.raises(diamond.Failure, match=f"{reason}.*new_inputs"):
+        train("b.csv", rows, 2)
+    assert train("c.csv", 2 * first, 2).steps == 2
