@@ -255,7 +255,7 @@ WEIGHED = {
     "policy interruptions device price spot vary trusted_network",
     Train: "optimizer loss steps seed precision clip accumulate remat statistics "
     "average non_finite metrics pretrained adapt evaluate checkpoint keep stop "
-    "tolerance offload privacy groups skip_spikes archive products",
+    "tolerance offload privacy groups skip_spikes archive products allow",
     Replicas: "axis centralization consistency compression redundancy clients epochs",
     Local: "every outer state fragments delay merge progress correction unsent "
     "adaptive first_moment_every second_moment_every buffer",
