@@ -55,14 +55,15 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
         SetupError: If `--hosts` counts neither replicas nor stages, an option is
             unsupported, or `--ray` is given but Ray is not installed.
     """
-    # Stages are planned from this scheme, and not from that of a session.
-    find_run_storage(run_dir).refresh()
-    began_in = RunDirectory(run_dir).find_first_format()
-    scheme = keep_best_of_stop(state_former_defaults(scheme, began_in))
     hosted = _find_stages(scheme, args.hosts.maximum)
     runner = "stages" if hosted else choose_replica_runner(scheme)
     check_option_support(_list_options(run_dir, args), runner, SetupError)
     progress = open_progress(sys.stderr)
+    # Stages are planned from this scheme, and not from that of a session.
+    find_run_storage(run_dir).refresh()
+    began_in = RunDirectory(run_dir).find_first_format()
+    scheme = keep_best_of_stop(state_former_defaults(scheme, began_in))
+    hosted = hosted and find_hosted_pipeline(scheme)
     root = open_root(args.data_root or Path(args.file).parent, scheme, progress.note)
     transport = _make_transport(scheme, hosted, root, run_dir, args, progress)
     has_tls = os.environ.get("RAY_USE_TLS", "").lower() in ("1", "true")
