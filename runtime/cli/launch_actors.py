@@ -61,7 +61,7 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     progress = open_progress(sys.stderr)
     # Stages are planned from this scheme, and not from that of a session.
     find_run_storage(run_dir).refresh()
-    began_in = RunDirectory(run_dir).find_first_format()
+    began_in = None if args.fresh else RunDirectory(run_dir).find_first_format()
     scheme = keep_best_of_stop(state_former_defaults(scheme, began_in))
     hosted = hosted and find_hosted_pipeline(scheme)
     root = open_root(args.data_root or Path(args.file).parent, scheme, progress.note)
