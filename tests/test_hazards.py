@@ -13,8 +13,8 @@ from flax import linen, nnx
 
 import diamond
 from diamond.dsl.diagnostics.diagnostic import DiamondWarning
+from diamond.dsl.vocabulary.training import HazardKind
 from diamond.runtime.assembly import run as assembly
-from diamond.runtime.base.console.hazards import HazardKind
 from diamond.runtime.failures import InvalidSchemeError
 
 pytestmark = pytest.mark.filterwarnings(

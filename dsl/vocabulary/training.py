@@ -6,7 +6,7 @@ The optimizer is stored as data (a `Call`), so that a configuration can be check
 compared and printed without importing optax.
 """
 
-from typing import Any
+from typing import Any, Literal, get_args
 
 from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
@@ -29,6 +29,18 @@ def _duration_arg(doc: str, default: int | None) -> Any:
         allows_rounds=True,
         minimum=1,
     )
+
+
+HazardKind = Literal[
+    "split_loss",
+    "split_statistics",
+    "held_out_dropout",
+    "repeated_draws",
+    "training_point",
+    "short_batches",
+    "new_split",
+    "new_inputs",
+]
 
 
 @record
@@ -215,16 +227,7 @@ class Train(Term):
     allow: tuple[str, ...] = arg(
         "hazards of your own code or of changed data, which a run would refuse",
         default=(),
-        choices=(
-            "split_loss",
-            "split_statistics",
-            "held_out_dropout",
-            "repeated_draws",
-            "training_point",
-            "short_batches",
-            "new_split",
-            "new_inputs",
-        ),
+        choices=get_args(HazardKind),
     )
 
 

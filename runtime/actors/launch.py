@@ -120,8 +120,9 @@ def launch_islands(
             open_run(run_dir, scheme.name, steps=scheme.train.steps, note=progress.note)
         )
         check_sites(session, run, progress.note)
-        check_new_table(session, run)
-        check_hazards(session, progress.note, is_new=not run.list_saved_steps())
+        if is_new := not run.list_saved_steps():
+            check_new_table(session)
+        check_hazards(session, progress.note, is_new=is_new)
         check_new_codecs(hosted.scheme if hosted else scheme, run)
         job = open_job(session, hosted, run, progress.note)
         # For stages, this plans each one, and so raises their errors before any starts.

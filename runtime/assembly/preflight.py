@@ -17,6 +17,7 @@ from diamond.compiler.program.batches import split_examples
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary import CrossEntropy, Population, Scheme, Table, Train
+from diamond.dsl.vocabulary.data import MAX_LOST
 from diamond.dsl.vocabulary.evaluation import has_direction
 from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
@@ -56,8 +57,6 @@ NUM_TRIED_BATCHES = 3
 # A loss can skip targets with a given value (`ignore`), such as padding. A warning is
 # given if it would skip every target in this many first batches.
 MAX_IGNORED_BATCHES = 100
-# A new run is refused if a loader has more than this of its examples in short batches.
-MAX_LOST_SHARE = 0.1
 
 
 def preflight(
@@ -128,14 +127,12 @@ def list_evaluated(
     return [*names, *find_named_losses(session.data, session.task), *further]
 
 
-def check_new_table(session: Session, run: RunDirectory) -> None:
+def check_new_table(session: Session) -> None:
     """Refuses to begin a run on a table with a likely mistake.
 
-    A run that has a checkpoint is only warned, so that it can still be resumed.
+    A run that has a checkpoint does not call this, so that it can still be resumed.
     """
     if not isinstance(table := session.scheme.data, Table):
-        return
-    if session.peers.run_on_first(run.list_saved_steps):
         return
     refuse_grave_doubts(session.data.fingerprint.doubts, table)
     if not session.regime.has_gradients:
@@ -183,7 +180,7 @@ def check_hazards(session: Session, note: LogFn, *, is_new: bool) -> None:
     loader, allowed = session.data.fingerprint.loader, session.scheme.train.allow
     if is_new and loader and "short_batches" not in allowed:
         share = loader.estimate_lost_share()
-        if share > MAX_LOST_SHARE:
+        if share > MAX_LOST:
             message = (
                 f"{share:.0%} of the loader's first examples are in short batches, "
                 "which are left out, since all steps have one shape: have it fill "

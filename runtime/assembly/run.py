@@ -189,7 +189,7 @@ def run_session(
         check_sites(session, run, progress.note)
         is_new = not (is_vetted or peers.run_on_first(run.list_saved_steps))
         if is_new:
-            check_new_table(session, run)
+            check_new_table(session)
         if may_change and (branch_from or not is_new):
             origin = split_checkpoint(branch_from)[0] if is_new and branch_from else out
             peers.run_on_first(

@@ -8,19 +8,9 @@ scheme nor the run is known. `assembly/models.py` collects them and warns, and
 import contextlib
 import contextvars
 from collections.abc import Iterator
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-# These are the choices of `train.allow`.
-HazardKind = Literal[
-    "split_loss",
-    "split_statistics",
-    "held_out_dropout",
-    "repeated_draws",
-    "training_point",
-    "short_batches",
-    "new_split",
-    "new_inputs",
-]
+from diamond.dsl.vocabulary.training import HazardKind
 
 
 class Hazard(NamedTuple):

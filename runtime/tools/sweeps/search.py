@@ -239,7 +239,7 @@ class Search(Standings):
         if began_in is None:  # A trial that is refused would count as failed for good.
             with source_map.locate_errors(), fail_together(options.peers):
                 check_hazards(session, note, is_new=True)
-            check_new_table(session, RunDirectory(self.directory))
+            check_new_table(session)
         if options.peers.run_on_first(self._is_from_earlier_release):
             # Its trials go on with the arithmetic that they began with.
             self.programs = Programs(opener, paths, lambda session: session)

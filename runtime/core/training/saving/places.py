@@ -20,10 +20,7 @@ from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import RunDirectory, format_step_name
 from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.core.checkpoints import manifest
-from diamond.runtime.core.checkpoints.identity import (
-    Meta,
-    read_saved_scheme,
-)
+from diamond.runtime.core.checkpoints.identity import Meta, read_saved_scheme
 from diamond.runtime.core.data.dataset import Fingerprint, StatefulBatches
 from diamond.runtime.core.data.open import find_context
 from diamond.runtime.core.data.place import BatchSize, Place, parse_sizes
@@ -119,17 +116,17 @@ def resume_loader(
         loader.resume(next_batch, own_first, may_restart=may_change)
 
 
-def check_new_split(old: Scheme, new: Scheme, *, has_other_contents: bool) -> None:
-    """Refuses a change after which examples that were trained on could be held out.
+def _moves_split(old: Scheme, new: Scheme, has_other_contents: bool) -> bool:
+    """Returns whether a change could hold out examples that were trained on.
 
     Only conversations are split by content. Equal rows are common in a table, where
     that would bias both sides.
     """
     data = new.data
     if not isinstance(data, Table | Arrays | Images | Chats):
-        return
+        return False
     if isinstance(data.held_out, str) or not data.held_out:
-        return
+        return False
     before = getattr(old.data, "held_out", 0)
     is_raised = isinstance(before, str) or data.held_out > before
     match old.data, data:
@@ -140,7 +137,12 @@ def check_new_split(old: Scheme, new: Scheme, *, has_other_contents: bool) -> No
             is_raised |= (earlier.time, earlier.group) != (table.time, table.group)
         case _:
             is_stable = False
-    is_moved = is_raised or (has_other_contents and not is_stable)
+    return is_raised or (has_other_contents and not is_stable)
+
+
+def check_new_split(old: Scheme, new: Scheme, *, has_other_contents: bool) -> None:
+    """Refuses a change that moves the held-out split, unless the scheme allows it."""
+    is_moved = _moves_split(old, new, has_other_contents)
     if is_moved and "new_split" not in new.train.allow:
         raise SetupError(
             "the data would be split anew, so the run could hold out examples "
@@ -162,8 +164,7 @@ def warn_of_new_split(old: Scheme, new: Scheme, saved: Meta, note: NoteFn) -> No
         return
     is_kept = saved.get(PLACE, {}).get("sources")
     if isinstance(before, Chats) and isinstance(now, Chats):
-        share = 0 if isinstance(before.held_out, str) else before.held_out
-        is_kept = "position" not in (before.split, now.split) and now.held_out <= share
+        is_kept = not _moves_split(old, new, has_other_contents=True)
     if not is_kept:
         warning = as_warning(
             "the held-out text is drawn anew from the changed data, so the run may now "
