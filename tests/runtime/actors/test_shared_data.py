@@ -27,7 +27,7 @@ def test_a_member_with_other_data_refuses_to_start(tmp_path, monkeypatch):
     compile_member = mock.Mock()
     monkeypatch.setattr(roles, "compile_member", compile_member)
 
-    def start_members(_):
+    def start_members(*_):  # Python 3.14 passes the transport, and 3.15 does not.
         roles.run_member(scheme, tmp_path / "same", run_dir, None, None, is_stage=False)
         compile_member.assert_called_once()
         roles.run_member(
