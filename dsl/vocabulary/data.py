@@ -460,8 +460,8 @@ class Table(Term):
 
     For a column of `text`, the imported model's tokenizer cuts each text to the
     `--length` that the model was imported with, or pads it with -1, and the run warns
-    of cut and empty texts. A missing value is an empty text, and a policy's `columns`
-    must include the column.
+    of cut and empty texts. If most are cut, it needs `allow = [cut_texts]` in `train`.
+    A missing value is an empty text, and a policy's `columns` must include the column.
 
     Inputs and row weights are read as numbers. Categories and identifiers (`group`,
     `key`) are read as text, so `01` is not `1`. The target's classes are read as text

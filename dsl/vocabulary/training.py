@@ -36,8 +36,15 @@ HazardKind = Literal[
     "split_statistics",
     "held_out_dropout",
     "repeated_draws",
+    "integer_overflow",
     "training_point",
     "short_batches",
+    "unscaled_inputs",
+    "rounded_numbers",
+    "cut_texts",
+    "alike_classes",
+    "untrained_end",
+    "other_start",
     "new_split",
     "new_inputs",
 ]
@@ -92,8 +99,8 @@ class Train(Term):
     link's latency counts once for each. Under either setting, delayed exchanges on a
     mesh do not overlap with later steps.
 
-    A new run refuses own code that would give a wrong result, and names the mend and
-    the word for `allow`. A run may resume with another `allow`.
+    A new run refuses code or data that would give a wrong result, and names the mend
+    and the word for `allow`. A run may resume with another `allow`.
 
     Example:
         >>> schedule = Call("warmup_cosine", (("peak", 3e-4), ("warmup", 200)))
@@ -225,7 +232,7 @@ class Train(Term):
         choices=("none", "int8", "fp8"),
     )
     allow: tuple[str, ...] = arg(
-        "hazards of your own code or of changed data, which a run would refuse",
+        "hazards of your own code or data, which a run would refuse",
         default=(),
         choices=get_args(HazardKind),
     )

@@ -29,6 +29,7 @@ from diamond.runtime.actors.transports.interface import Transport
 from diamond.runtime.assembly.network_trust import check_trust
 from diamond.runtime.assembly.overview import describe_actors
 from diamond.runtime.assembly.preflight import (
+    check_changed_inputs,
     check_hazards,
     check_new_codecs,
     check_new_table,
@@ -122,6 +123,8 @@ def launch_islands(
         check_sites(session, run, progress.note)
         if is_new := not run.list_saved_steps():
             check_new_table(session)
+        if may_change and (checkpoint or not is_new):
+            check_changed_inputs(session, RunDirectory(origin) if is_new else run)
         check_hazards(session, progress.note, is_new=is_new)
         check_new_codecs(hosted.scheme if hosted else scheme, run)
         job = open_job(session, hosted, run, progress.note)

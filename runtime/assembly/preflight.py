@@ -22,7 +22,7 @@ from diamond.dsl.vocabulary.evaluation import has_direction
 from diamond.dsl.vocabulary.plugins import get_setting
 from diamond.dsl.vocabulary.queries.roles import iter_strategies
 from diamond.dsl.vocabulary.registry import term_name
-from diamond.runtime.base.console.hazards import Hazard
+from diamond.runtime.base.console.hazards import Hazard, refuse_hazards
 from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.notes import as_warning
@@ -165,7 +165,7 @@ def check_changed_inputs(session: Session, trained: RunDirectory) -> None:
 
 
 def check_hazards(session: Session, note: LogFn, *, is_new: bool) -> None:
-    """Refuses to begin a run whose own code is sure to give a wrong result.
+    """Refuses to begin a run whose code or data is sure to give a wrong result.
 
     A run that has a checkpoint is only warned, so that it can still be resumed.
 
@@ -192,14 +192,11 @@ def check_hazards(session: Session, note: LogFn, *, is_new: bool) -> None:
         for hazard in found:  # The session has warned of its own.
             note(as_warning(hazard.describe()))
         return
-    lines = [
-        hazard.describe()
+    refuse_hazards(
+        hazard
         for hazard in (*session.hazards, *found)
-        if hazard.is_sure
-        and (hazard.kind != "held_out_dropout" or count_held_out(session.data))
-    ]
-    if lines:
-        raise InvalidSchemeError("\n".join(lines))
+        if hazard.kind != "held_out_dropout" or count_held_out(session.data)
+    )
 
 
 def check_sites(session: Session, run: RunDirectory, note: LogFn) -> None:

@@ -168,6 +168,7 @@ def run_session(
         may_resize=may_resize,
         may_change=may_change,
         counts_epochs=session.counts_epochs,
+        epoch_examples=session.epoch_examples,
         profiles=profile,
         branch_from=branch_from,
         shows_start=shows_start,

@@ -29,6 +29,7 @@ from diamond.dsl.vocabulary.scheme import student_of
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime import devices
 from diamond.runtime.assembly import loading, methods, models, network_trust, pretrained
+from diamond.runtime.base.console.hazards import HazardLog
 from diamond.runtime.base.processes import ALONE, Peers, placement
 from diamond.runtime.base.processes.peers import (
     check_same_settings,
@@ -145,7 +146,8 @@ def open_session(
             pretrained.fetch_pretrained(scheme, root, note, needs_weights=needs_weights)
     rules = loading.read_rules(run_dir, peers, reading.rules)
     rules = loading.keep_old_shards(scheme, run_dir, peers, rules)
-    options = replace(reading, root=root, log=note, rules=rules)
+    log = HazardLog(note, scheme.train.allow)
+    options = replace(reading, root=root, log=log, rules=rules)
     scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
     scheme, marker = loading.keep_former_defaults(scheme, parts, run_dir, peers, note)
     scheme = keep_best_of_stop(scheme)
@@ -164,6 +166,7 @@ def open_session(
     if (loader := data.fingerprint.loader) and "short_batches" in scheme.train.allow:
         loader.allow_short_batches()
     counts_epochs = isinstance(scheme.train.steps, Epochs | Tokens)
+    is_in_epochs = isinstance(scheme.train.steps, Epochs)
     with wrap_value_errors():
         scheme = convert_lengths(scheme, data)
     if num_processes > 1:
@@ -229,8 +232,10 @@ def open_session(
             has_twins=has_twins,
             inputs=inputs,
             counts_epochs=counts_epochs,
+            epoch_examples=data.num_examples if is_in_epochs else None,
             root=root,
             place=place,
+            hazards=(*session.hazards, *log.found),
             folded_onto=num_used if num_used < mesh_size else None,
         )
         if lacks_devices:

@@ -1,16 +1,19 @@
-"""Collects the ways in which a user's own code would give a wrong result in silence.
+"""Collects the ways in which a user's code or data would give a wrong result.
 
-Such a *hazard* is found while the task is built, deep inside a trace, where neither the
-scheme nor the run is known. `assembly/models.py` collects them and warns, and
-`assembly/preflight.py` refuses a new run. The scheme's `train.allow` accepts a kind.
+Such a *hazard* is found deep inside a trace or a reader, where neither the scheme nor
+the run is known. A trace notes it for `collect_hazards`, and a reader logs it as a
+warning that a `HazardLog` recognizes. `assembly/preflight.py` then refuses a new run,
+unless the scheme's `train.allow` has the hazard's kind.
 """
 
 import contextlib
 import contextvars
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from diamond.dsl.vocabulary.training import HazardKind
+from diamond.runtime.base.system.notes import NoteFn, WarningNote, as_warning
+from diamond.runtime.failures import InvalidSchemeError
 
 
 class Hazard(NamedTuple):
@@ -30,6 +33,47 @@ class Hazard(NamedTuple):
     def describe(self) -> str:
         """Returns the message, with the setting that accepts the hazard."""
         return f"{self.message}. `allow = [{self.kind}]` in `train` accepts it as it is"
+
+
+def refuse_hazards(hazards: Iterable[Hazard]) -> None:
+    """Raises `InvalidSchemeError` with all hazards that are sure, if there are any."""
+    if lines := [hazard.describe() for hazard in hazards if hazard.is_sure]:
+        raise InvalidSchemeError("\n".join(lines))
+
+
+class _HazardNote(WarningNote):
+    hazard: Hazard
+
+
+def as_hazard(kind: HazardKind, message: str, *, is_sure: bool = True) -> WarningNote:
+    """Returns a warning that also refuses a new run, if it reaches a `HazardLog`."""
+    hazard = Hazard(kind, message, is_sure)
+    note = _HazardNote(as_warning(hazard.describe()))
+    note.hazard = hazard
+    return note
+
+
+class HazardLog:
+    """Passes notes on, except for allowed hazards, and keeps the others in `found`.
+
+    Example:
+        >>> log = HazardLog(print, allowed=["cut_texts"])
+        >>> log(as_hazard("cut_texts", "most texts are cut"))
+        >>> log.found
+        []
+    """
+
+    def __init__(self, note: NoteFn, allowed: Collection[str]) -> None:
+        self._note, self._allowed = note, allowed
+        self.found: list[Hazard] = []
+
+    def __call__(self, text: str) -> None:
+        """Takes a note."""
+        if isinstance(text, _HazardNote):
+            if text.hazard.kind in self._allowed or text.hazard in self.found:
+                return
+            self.found.append(text.hazard)
+        self._note(text)
 
 
 _hazards = contextvars.ContextVar[list[Hazard] | None]("hazards", default=None)

@@ -85,8 +85,9 @@ class BlockChecksums:
 
     def _make_change_error(self, block_index: int) -> DataError:
         return DataError(
-            f"{self._describe_change(block_index)}: restore the original file, or "
-            "start a new run in another output directory"
+            f"{self._describe_change(block_index)}: restore the original file, "
+            "start a new run in another output directory, or give the file a new "
+            "name and resume with --change"
         )
 
     def _describe_change(self, block_index: int) -> str:

@@ -43,6 +43,8 @@ EVENT, OFFSET, CLUSTER = ROLES = "event", "offset", "cluster"
 # Checkpoints store the digest of all data under this key. It is also the prefix of the
 # keys of single files.
 CONTENTS_KEY = "data contents"
+# This one has the fraction that `diamond.dataset` holds out.
+HELD_OUT_KEY = "data.held_out"
 # This prefix is for a file whose name must stay at its site, and which is therefore
 # known by a number.
 NUMBERED_FILE_KEY = f"{CONTENTS_KEY} of file #"
@@ -146,6 +148,16 @@ def make_batch_shapes(
     }
 
 
+class TextPlaces(Protocol):
+    """The places of a corpus's sources, as `corpus/places.py` keeps them."""
+
+    has_new_split: bool
+    has_lost_place: bool
+
+    def describe(self, index: int) -> dict[str, Any]:
+        """Returns where each source is before the batch with an index."""
+
+
 class StatefulBatches(Protocol):
     """One process's source of batches, which needs more than an index to find one."""
 
@@ -190,8 +202,7 @@ class Fingerprint:
             `files` may then be stored or sent. See `privacy/fingerprints.py`.
         doubts: The site, the kind and the column of each warning about a table that can
             change a figure. See `sites/doubts.py`.
-        find_places: For a corpus, takes the index of a batch, and returns where
-            each source is before it. See `corpus/places.py`.
+        places: For a corpus, where each source is. See `corpus/places.py`.
         loader: For a loader, saves and restores its state. See `python/loaders/`.
     """
 
@@ -204,7 +215,7 @@ class Fingerprint:
     scans: Mapping[int, Any] = field(default_factory=dict)
     merged: Mapping[str, str] = field(default_factory=dict)
     doubts: Sequence[tuple[int | None, str, str]] = ()
-    find_places: Callable[[int], Any] | None = field(default=None, compare=False)
+    places: TextPlaces | None = field(default=None, compare=False)
     loader: StatefulBatches | None = field(default=None, compare=False)
 
     def __call__(self) -> str:

@@ -43,6 +43,7 @@ class TrainingSchedule:
         may_resize: Whether to resume from a checkpoint with a different replica count.
         may_change: Whether to resume from a checkpoint with different settings.
         counts_epochs: Whether `total_steps` was computed from epochs or tokens.
+        epoch_examples: The examples of an epoch, if it was computed from epochs.
         profiles: Whether to write JAX's trace of a few steps to the run directory.
         min_loss_steps: Fewest steps whose mean loss a policy lets leave this process.
         pauses: A function that is asked after each step whether all processes should
@@ -68,6 +69,7 @@ class TrainingSchedule:
     may_resize: bool = False
     may_change: bool = False
     counts_epochs: bool = False
+    epoch_examples: int | None = None
     profiles: bool = False
     min_loss_steps: int = 1
     pauses: Callable[[int], bool] | None = None

@@ -142,6 +142,7 @@ class Session:
             the scheme field that each replaces.
         inputs: Preprocessing and pretrained-model files, for inference and export.
         counts_epochs: Whether the user gave the length of the run in epochs or tokens.
+        epoch_examples: The examples of an epoch, if that length was in epochs.
         has_user_metrics: Whether evaluations call functions of the user.
         method: The way in which a step learns from its examples.
         model_files: The files that the run keeps of a PyTorch model, such as its graph.
@@ -152,7 +153,7 @@ class Session:
             stages have hosts of their own.
         folded_onto: The number of devices, if that is less than the mesh has.
         shortcuts: What a trial does differently from a run, besides folding.
-        hazards: Those of the user's code that the scheme does not allow.
+        hazards: Those of the user's code and data that the scheme does not allow.
     """
 
     scheme: Scheme
@@ -165,6 +166,7 @@ class Session:
     user_parts: Mapping[str, str] = field(default_factory=dict)
     inputs: Mapping[str, Any] = field(default_factory=dict)
     counts_epochs: bool = False
+    epoch_examples: int | None = None
     has_user_metrics: bool = False
     method: Method = GRADIENTS
     model_files: Mapping[str, bytes] = field(default_factory=dict, repr=False)

@@ -38,7 +38,6 @@ from diamond.runtime.base.system.stop_signals import (
 from diamond.runtime.core.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.core.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.core.training.result import TrainingResult
-from diamond.runtime.core.training.saving.places import warn_of_new_split
 from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.core.training.saving.run_store import WAY_OUT
 from diamond.runtime.core.training.saving.start import Start
@@ -344,7 +343,6 @@ def _serve(
             questions_class=serving.questions_class,
         )
         if start and serving.has_outdated_counts(record):
-            warn_of_new_split(start.saved_scheme, scheme, start.saved, progress.note)
             spec = start = None  # Both follow from the counts that the sites now send.
             gateway.ask_for_data()
         elif asks_for_data:
@@ -382,7 +380,6 @@ def _serve(
             spec = _plan(serving, record, options, progress)
             start = _plan_start(serving, spec, record, options, progress)
             report_new_data(spec.session, record.data_step, progress.note)
-            warn_of_new_split(start.saved_scheme, scheme, start.saved, progress.note)
         elif asks_for_data and record.result is not None:
             progress.note("the data has not changed, so no step is left")
         spec = spec or _plan(serving, record, options, progress)

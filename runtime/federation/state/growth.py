@@ -90,6 +90,8 @@ def plan_served_start(
         length_problem=problem,
     )
     check_steps_left(start, spec.num_steps)
+    if start.changes:
+        start.check_split()
     check_former_optimizer(start, spec.session.task)
     # If the change was made before, any later step has been trained with it, and stays.
     if start.changes and record.meta.get("fields") != spec.meta["fields"]:

@@ -12,6 +12,7 @@ from typing import Any
 from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Scheme
+from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files
 from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.processes.frozen_check import (
@@ -29,6 +30,7 @@ from diamond.runtime.core.checkpoints import compatibility, copies
 from diamond.runtime.core.checkpoints.reader import CheckpointReader
 from diamond.runtime.core.checkpoints.store import AllCorruptError
 from diamond.runtime.core.data.dataset import CONTENTS_KEY
+from diamond.runtime.core.training.saving.places import moves_split, refuse_new_split
 from diamond.runtime.core.training.saving.restore import (
     ProgramPlace,
     ReplicaPlace,
@@ -165,6 +167,8 @@ class SiteStore:
             updated |= store.fingerprint.digests
             is_changed = updated != fields
             is_accepted = may_have_other_data or is_untrained(self.checkpoints)
+            if is_changed and may_have_other_data and STAGE not in saved:
+                self._check_split()
             # A stage without data may get some, when its run gains a `quorum`.
             is_accepted |= STAGE in saved and not any(CONTENTS_KEY in x for x in fields)
             # Other data is a change of settings for stages, which all record alike.
@@ -193,6 +197,16 @@ class SiteStore:
             changes=changes,
             run_dir=store.run.path,
         )
+
+    def _check_split(self) -> None:
+        """Refuses a replica's newer data, if that moves rows that it has trained on."""
+        scheme = self._scheme
+        if not find_regime(scheme.model).has_gradients or is_untrained(
+            self.checkpoints
+        ):
+            return
+        if moves_split(scheme, scheme, has_other_contents=True):
+            refuse_new_split(scheme)
 
     def _check_stage(self, saved: dict[str, Any]) -> None:
         """Raises `SetupError` if a checkpoint is that of another stage of this cut.

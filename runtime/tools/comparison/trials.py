@@ -30,8 +30,10 @@ from diamond.dsl.vocabulary import (
 from diamond.dsl.vocabulary.phases import list_phases
 from diamond.dsl.vocabulary.queries.clients import count_data_holders, has_clients
 from diamond.dsl.vocabulary.queries.roles import has_population
+from diamond.runtime.assembly.preflight import check_hazards, check_new_table
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.processes import ALONE, Peers
+from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.core.data.dataset import Dataset, LogFn, no_log
 from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS, UserParts
 from diamond.runtime.core.training.metrics import Metrics
@@ -168,6 +170,9 @@ class Trainer:
         with keep_precision():
             session = self._open_session(scheme, root, self.note)
             check_measurable(session, self.target, offers_loss=True)
+            with fail_together(self.peers):
+                check_hazards(session, self.note, is_new=True)
+            check_new_table(session)
             is_here = scheme.device in (None, "measured")
             is_on_cpu = is_here and jax.default_backend() == "cpu"
             plan = add_work(

@@ -101,9 +101,27 @@ def test_classes_that_failed_at_all_sites_are_merged_anew(tmp_path, monkeypatch)
     assert serve(study, lambda: fail_first(1), ()).steps == other.result(PATIENCE).steps
 
 
+def test_a_site_s_rows_are_not_split_anew_unasked(tmp_path, monkeypatch):
+    study = Consortium(
+        tmp_path, write_scheme(LOCAL, train="checkpoint = 8"), monkeypatch
+    )
+    study.sites[1].at[12] = kill
+
+    def bring_other_rows():
+        with pytest.raises(KilledError):
+            study.join(1)
+        rewrite(study, shorten)
+        with pytest.raises(SetupError, match="split anew"):
+            study.join(1)
+        rewrite(study)
+        study.join(1)
+
+    study.assert_equal_to_simulation(serve(study, bring_other_rows))
+
+
 def test_newer_data_and_an_added_site_train_on(tmp_path, monkeypatch):
     study = Consortium(tmp_path, write_scheme(LOCAL, sites=3), monkeypatch)
-    study.text = write_scheme(LOCAL, train="checkpoint = 8")
+    study.text = write_scheme(LOCAL, train="checkpoint = 8; allow = [new_split]")
     study.sites[1].at[12] = kill
 
     def bring_other_rows():

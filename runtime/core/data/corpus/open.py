@@ -138,7 +138,7 @@ def open_text(config: Text, options: ReadOptions, context: int) -> TextDataset:
         context,
         batch_size=config.batch,
         seed=options.seed,
-        fingerprint=replace(fingerprint, digests=digests, find_places=places.describe),
+        fingerprint=replace(fingerprint, digests=digests, places=places),
         num_classes=vocab_size,
         separator=vocabulary.separator if masks_documents else None,
     )

@@ -23,10 +23,7 @@ _GROWN = (
     "the text{} has gained {:,} tokens, which join this epoch; the run keeps its place "
     "and its held-out text"
 )
-_LOST = (
-    "the text{} or its held-out part is not as before, so the run may repeat text, and "
-    "hold out some that it has trained on: only add files, and keep `held_out`"
-)
+_LOST = "the text{} or its held-out part is not as before, so the run may repeat text"
 _NEW = "the text{} counts as new, so the run takes all of it to be unread"
 
 
@@ -111,7 +108,12 @@ class SourcePlace(NamedTuple):
 
 
 class SourcePlaces:
-    """The places of a corpus's sources. Its methods are called from top to bottom."""
+    """The places of a corpus's sources. Its methods are called from top to bottom.
+
+    Attributes:
+        has_new_split: Whether text that was trained on may now be held out.
+        has_lost_place: Whether a source no longer begins with its former text.
+    """
 
     def __init__(self, config: Text, options: ReadOptions, context: int) -> None:
         self._batch = config.batch
@@ -124,6 +126,7 @@ class SourcePlaces:
         }
         self._names = [source.name for source in config.sources] or [""]
         self._files: dict[str, list[str]] = {}
+        self.has_new_split = self.has_lost_place = False
 
     def sort_files(self, name: str, paths: list[Path]) -> list[Path]:
         """Returns a source's files, with any added ones last."""
@@ -164,10 +167,12 @@ class SourcePlaces:
                 options.log(_GROWN.format(label, num_added))
 
         if old and not is_kept:
+            self.has_lost_place = True
             # Other files with about as many tokens probably have the same text.
             is_alike = math.isclose(len(text), old.text.num_tokens, rel_tol=0.01)
             if has_old_text or is_alike or set(files) & set(old.files):
                 options.log(as_warning(_LOST.format(label)))
+                self.has_new_split |= fraction > 0
             else:
                 options.log(_NEW.format(label))
                 streams = []

@@ -24,6 +24,7 @@ from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.core.data.array_dataset import ArrayDataset, explain_lone_class
 from diamond.runtime.core.data.dataset import (
     CONTENTS_KEY,
+    HELD_OUT_KEY,
     Batch,
     Dataset,
     Fingerprint,
@@ -68,6 +69,8 @@ from diamond.runtime.core.data.sites.partition import partition_dataset, to_rows
 from diamond.runtime.failures import DataError
 
 NUM_HASHED_EXAMPLES = 64
+# Rounding blurs a column once its error is this share of the column's range.
+MAX_ROUNDING = 0.001
 
 
 def dataset(
@@ -169,7 +172,7 @@ def dataset(
         dealt = partition_dataset(to_rows(whole), partition, count, None, num_drawn)
         digests = {**whole.fingerprint.digests, "data.sites": f"{count}, {partition}"}
         dealt = replace(dealt, fingerprint=replace(whole.fingerprint, digests=digests))
-        return UserDataset(dealt, whole.template, whole.source_dtypes)
+        return UserDataset(dealt, whole.template, whole.source_dtypes, whole.rounded)
     fraction: Any = 0.0
     other = None if isinstance(held_out, Mapping) and not held_out else held_out
     if isinstance(held_out, Real | None):
@@ -206,9 +209,10 @@ def dataset(
     rows = open_rows(source, template, forms, "the data")
     sample = rows.arrays or scan_rows(rows)
     source_dtypes, narrowed = _narrow(sample)
+    rounded = _list_rounded(sample)
     dtypes = choose_dtypes(source_dtypes)
     # These settings determine the batches, so they must also match on resume.
-    settings = {"data.batch": batch, "data.held_out": fraction, "data.seed": seed}
+    settings = {"data.batch": batch, HELD_OUT_KEY: fraction, "data.seed": seed}
     hashed = narrowed if rows.arrays else _select_repeatable(rows)
     fingerprint = _make_fingerprint(hashed, settings, complete_forms(forms, sample))
     lone_class = None
@@ -234,7 +238,7 @@ def dataset(
     )
     padded_template = add_masks(template, forms)
     if rows.arrays and other is None:
-        return UserDataset(shuffled, padded_template, source_dtypes)
+        return UserDataset(shuffled, padded_template, source_dtypes, rounded)
 
     shapes = {name: (batch, *array.shape[1:]) for name, array in sample.items()}
 
@@ -256,7 +260,7 @@ def dataset(
         classes,
     )
     index = partial(index_rows, shuffled, rows, held_out_batch)
-    return UserDataset(flat, padded_template, source_dtypes, index)
+    return UserDataset(flat, padded_template, source_dtypes, rounded, index)
 
 
 def to_dataset(data: Any) -> Dataset:
@@ -365,7 +369,9 @@ def _open_loader(
 
     flat = for_process(0, lambda value: [value])
     template = add_masks(items.template, items.forms)
-    return UserDataset(flat, template, source_dtypes, for_process=for_process)
+    return UserDataset(
+        flat, template, source_dtypes, _list_rounded(first), for_process=for_process
+    )
 
 
 def _open_function(
@@ -410,7 +416,9 @@ def _open_function(
         _make_fingerprint(narrowed, {}, complete_forms(forms, first_batch)),
         num_classes=classes,
     )
-    return UserDataset(flat, add_masks(template, forms), source_dtypes)
+    return UserDataset(
+        flat, add_masks(template, forms), source_dtypes, _list_rounded(first_batch)
+    )
 
 
 def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
@@ -427,23 +435,27 @@ def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
                 f"`{name}` has missing values (NaN): they make gradients NaN unless "
                 "the loss replaces them first, as with `jnp.nan_to_num`"
             )
-        is_rounded = array.dtype == np.float64 and dtypes[name] == np.float32
-        if is_rounded and _loses_whole_numbers(array, narrowed[name]):
-            warn_user(
-                f"`{name}` has whole numbers, such as times or ids, that float32 "
-                "rounds: subtract an offset or scale them, unless the run is in fp64"
-            )
     return source_dtypes, narrowed
 
 
-def _loses_whole_numbers(array: Any, rounded: Any) -> bool:
-    """Returns whether float32 has rounded a column that holds only whole numbers."""
-    # Up to 2^24, float32 has every integer.
-    if not array.size or not max(rounded.max(), -rounded.min()) >= 2**24:
-        return False
-    # Each column is judged separately, since the matrix may come from a data frame.
-    is_whole = (array == np.round(array)).all(axis=0)
-    return bool((is_whole & (array != rounded).any(axis=0)).any())
+def _list_rounded(arrays: Mapping[str, Any]) -> dict[str, bool]:
+    """Returns `UserDataset.rounded`, given some of the examples."""
+    found = {}
+    for name, array in arrays.items():
+        if array.dtype != np.float64 or not array.size:
+            continue
+        # Up to 2^24, float32 has every integer.
+        if not max(array.max(), -array.min()) >= 2**24:
+            continue
+        # Each column is judged separately, since the matrix may come from a data frame.
+        with np.errstate(all="ignore"):
+            errors = np.abs(array - array.astype(np.float32)).max(axis=0)
+            spreads = np.ptp(array, axis=0)
+        is_blurred = ((errors > MAX_ROUNDING * spreads) & (spreads > 0)).any()
+        is_whole = (array == np.round(array)).all(axis=0)
+        if is_blurred or (is_whole & (errors > 0)).any():
+            found[name] = bool(is_blurred)
+    return found
 
 
 def _check_batch(

@@ -13,6 +13,7 @@ import numpy as np
 
 from diamond.compiler.plan.cohort import COHORT
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
+from diamond.runtime.base.console.hazards import as_hazard
 from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.array_dataset import (
     ArrayDataset,
@@ -88,6 +89,8 @@ class UserDataset(OldDatasetNames):
         flat: The same data with batches as flat dicts.
         template: The user's tree, with the name of each array in its place.
         source_dtypes: The type that each array had, before any narrowing to 32 bits.
+        rounded: The arrays with large numbers that float32 would change, and for each
+            whether that blurs the differences between examples.
         to_rows: For a map-style dataset, a function that returns it as an
             `ArrayDataset`, whose rows can be dealt to sites or sampled.
         for_process: For a loader, a function that returns `flat` as one of several
@@ -98,6 +101,7 @@ class UserDataset(OldDatasetNames):
     flat: ArrayDataset | FunctionDataset | SiteDataset
     template: Template
     source_dtypes: Dtypes
+    rounded: Mapping[str, bool]
     to_rows: Callable[[], ArrayDataset] | None = None
     for_process: Callable[[int, Gather], FunctionDataset] | None = None
 
@@ -173,6 +177,13 @@ def flatten_dataset(
     if not isinstance(data, UserDataset):
         return data, {name: name for name in data.example_shapes()}
     flat, dtypes = data.flat, choose_dtypes(data.source_dtypes, precision)
+    for name, is_blurred in data.rounded.items():
+        if dtypes[name] == np.float32:
+            message = (
+                f"`{name}` has large numbers, such as times or ids, that float32 "
+                "rounds: subtract an offset, or set `precision = fp64`"
+            )
+            log(as_hazard("rounded_numbers", message, is_sure=is_blurred))
     if rules.widens_integers:
         # The first release widened the types of all data but the batches of a function.
         if data.num_examples is not None:
@@ -195,5 +206,5 @@ def flatten_dataset(
 def restore_tree(source: object, flat: ArrayDataset | SiteDataset) -> Dataset:
     """Gives the batches of `flat` the structure of those of `source`, if it has any."""
     if isinstance(source, UserDataset):
-        return UserDataset(flat, source.template, source.source_dtypes)
+        return UserDataset(flat, source.template, source.source_dtypes, source.rounded)
     return flat

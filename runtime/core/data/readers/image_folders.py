@@ -8,6 +8,7 @@ from pathlib import Path
 from PIL import Image
 
 from diamond.dsl.diagnostics.wording import format_count
+from diamond.runtime.base.console.hazards import as_hazard
 from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.dataset import LogFn, fold_name, no_log
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
@@ -78,10 +79,11 @@ def list_images(
     spellings: dict[str, str] = {}
     for each in names:
         if (first := spellings.setdefault(fold_name(each), each)) != each:
-            log(
+            message = (
                 f"the classes `{first}` and `{each}` look alike: if they are one "
                 "class, merge their directories"
             )
+            log(as_hazard("alike_classes", message))
     return paths, classes
 
 

@@ -35,7 +35,11 @@ def start_hosts(
     A new branch gets a copy of its checkpoint there, so that its hosts need not know
     of the other run. `pin` records the pretrained weights, and is called before that.
     """
-    schedule = dataclasses.replace(schedule, counts_epochs=session.counts_epochs)
+    schedule = dataclasses.replace(
+        schedule,
+        counts_epochs=session.counts_epochs,
+        epoch_examples=session.epoch_examples,
+    )
     start, source = find_start(store, schedule, session.step_examples, note)
     check_steps_left(start, schedule.total_steps)
     # A change of settings must not drop or merge replicas on the side.

@@ -18,7 +18,6 @@ from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peers import fail_together, gather_results
 from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage.run_layout import RunDirectory, format_step_name
-from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.core.checkpoints import manifest
 from diamond.runtime.core.checkpoints.identity import Meta, read_saved_scheme
 from diamond.runtime.core.data.dataset import Fingerprint, StatefulBatches
@@ -78,7 +77,7 @@ def _parse_place(meta: Meta, step: int, run_dir: Path) -> Place:
 def describe_place(place: Place, data: Fingerprint, step: int, meta: Meta) -> Meta:
     """Returns the entry for the checkpoint of `step`, whose others are `meta`."""
     next_batch = SkippedBatches.from_meta(meta).batch_index(step)
-    sources = data.find_places(next_batch) if data.find_places else {}
+    sources = data.places.describe(next_batch) if data.places else {}
     return {"sizes": [*map(list, place.sizes)], "sources": sources}
 
 
@@ -116,62 +115,40 @@ def resume_loader(
         loader.resume(next_batch, own_first, may_restart=may_change)
 
 
-def _moves_split(old: Scheme, new: Scheme, has_other_contents: bool) -> bool:
+def moves_split(old: Scheme, new: Scheme, *, has_other_contents: bool) -> bool:
     """Returns whether a change could hold out examples that were trained on.
 
     Only conversations are split by content. Equal rows are common in a table, where
     that would bias both sides.
     """
     data = new.data
-    if not isinstance(data, Table | Arrays | Images | Chats):
+    if not isinstance(data, Table | Arrays | Images | Chats | Text):
         return False
-    if isinstance(data.held_out, str) or not data.held_out:
+    if not (isinstance(data.held_out, float) and data.held_out):
         return False
     before = getattr(old.data, "held_out", 0)
-    is_raised = isinstance(before, str) or data.held_out > before
+    is_moved = not isinstance(before, int | float) or data.held_out > before
+    is_stable = False
     match old.data, data:
         case Chats() as was, Chats() as now:
             is_stable = "position" not in (was.split, now.split)
         case Table() as earlier, Table() as table:
             is_stable = bool(table.time) and earlier.time == table.time
-            is_raised |= (earlier.time, earlier.group) != (table.time, table.group)
-        case _:
-            is_stable = False
-    return is_raised or (has_other_contents and not is_stable)
+            is_moved |= (earlier.time, earlier.group) != (table.time, table.group)
+        case Text(), Text():  # The chunks' length and number decide where they lie.
+            is_moved |= data.held_out != before
+            is_moved |= measure_batch(old).context != measure_batch(new).context
+    return is_moved or (has_other_contents and not is_stable)
 
 
-def check_new_split(old: Scheme, new: Scheme, *, has_other_contents: bool) -> None:
-    """Refuses a change that moves the held-out split, unless the scheme allows it."""
-    is_moved = _moves_split(old, new, has_other_contents)
-    if is_moved and "new_split" not in new.train.allow:
+def refuse_new_split(scheme: Scheme) -> None:
+    """Refuses a change that has moved the held-out split, unless that is allowed."""
+    if "new_split" not in scheme.train.allow:
         raise SetupError(
             "the data would be split anew, so the run could hold out examples "
             "that it has trained on: name new examples as `held_out`, set `held_out = "
             "0`, or accept too low a loss with `allow = [new_split]` in `train`"
         )
-
-
-def warn_of_new_split(old: Scheme, new: Scheme, saved: Meta, note: NoteFn) -> None:
-    """Warns after a change of data if the run may hold out what it has trained on.
-
-    A checkpoint lacks the places of a text's sources in a served run, under
-    `partition = files`, and if an earlier release has written it.
-    """
-    before, now = old.data, new.data
-    if not (isinstance(before, Text | Chats) and isinstance(now, Text | Chats)):
-        return
-    if not (isinstance(now.held_out, float) and now.held_out > 0):
-        return
-    is_kept = saved.get(PLACE, {}).get("sources")
-    if isinstance(before, Chats) and isinstance(now, Chats):
-        is_kept = not _moves_split(old, new, has_other_contents=True)
-    if not is_kept:
-        warning = as_warning(
-            "the held-out text is drawn anew from the changed data, so the run may now "
-            "hold out some that it has trained on, and report too low a loss; to avoid "
-            "that, name files of their own as `held_out`"
-        )
-        note(warning)
 
 
 def check_place(place: Place, data: Fingerprint, step: int, saved: Meta) -> None:

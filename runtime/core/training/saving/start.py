@@ -13,12 +13,14 @@ checkpoint as if it resumed, and only reads the other run's directory.
 
 import dataclasses
 import hashlib
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.timeline import iter_phases, iter_stretches
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Local, Scheme
@@ -42,7 +44,7 @@ from diamond.runtime.base.storage.run_layout import (
 from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.core.checkpoints import compatibility, identity, manifest
 from diamond.runtime.core.checkpoints.identity import Meta, read_saved_scheme
-from diamond.runtime.core.data.dataset import CONTENTS_KEY
+from diamond.runtime.core.data.dataset import CONTENTS_KEY, HELD_OUT_KEY, TextPlaces
 from diamond.runtime.core.tasks.user_code.digests import Likeness, compare_code
 from diamond.runtime.core.tasks.user_code.own_code import INITIALIZATION
 from diamond.runtime.core.training.evaluation.evaluations import find_best_step
@@ -58,11 +60,12 @@ from diamond.runtime.core.training.saving.lost_steps import (
     report_lost_steps,
 )
 from diamond.runtime.core.training.saving.places import (
-    check_new_split,
+    PLACE,
     check_place,
     measure_batch,
+    moves_split,
+    refuse_new_split,
     resume_loader,
-    warn_of_new_split,
 )
 from diamond.runtime.core.training.saving.run_store import RunStore
 from diamond.runtime.core.training.schedule import TrainingSchedule
@@ -164,6 +167,37 @@ class Start:
         if self.replaced_best is not None:
             steps.append(self.replaced_best)
         return {FORMER_BEST: steps} if steps else {}
+
+    @property
+    def has_other_contents(self) -> bool:
+        """Whether the contents of the data are among the changes."""
+        return any(CONTENTS_KEY in x.partition(": saved ")[0] for x in self.changes)
+
+    def check_split(self, places: TextPlaces | None = None) -> None:
+        """Refuses changes after which examples that were trained on could be held out.
+
+        `places` are those of a text that has gone on from the checkpoint's places. It
+        has none in a served run, under `partition = files`, and if an earlier release
+        has written it.
+        """
+        has_other_contents = self.has_other_contents
+        was, now = (x.get("fields", {}) for x in (self.saved, self.current))
+        if places:
+            is_moved = places.has_new_split
+        elif fraction := float(now.get(HELD_OUT_KEY, 0)):
+            is_moved = has_other_contents or fraction > float(was.get(HELD_OUT_KEY, 0))
+        elif has_other_contents or any(
+            was.get(x) != now.get(x) for x in ("data", "model")
+        ):
+            is_moved = moves_split(
+                self.saved_scheme,
+                self.current_scheme,
+                has_other_contents=has_other_contents,
+            )
+        else:
+            return
+        if is_moved:
+            refuse_new_split(self.current_scheme)
 
     def log_changes(self, log: MetricsLog | NullMetricsLog) -> None:
         """Records the changed settings, if there are any, in the run's metrics."""
@@ -291,16 +325,14 @@ def find_start(
         note(FORMER_BEST_NOTE.format(step=best))
     if store.place and step is not None:
         check_place(store.place, store.fingerprint, step, saved)
-    changed = [line.partition(": saved ")[0] for line in start.changes]
-    has_other_contents = any(CONTENTS_KEY in name for name in changed)
-    if has_other_contents or "data" in changed:
-        check_new_split(
-            start.saved_scheme,
-            start.current_scheme,
-            has_other_contents=has_other_contents,
+    if start.changes:
+        places = (
+            store.fingerprint.places if saved.get(PLACE, {}).get("sources") else None
         )
-    if has_other_contents:
-        warn_of_new_split(start.saved_scheme, start.current_scheme, saved, note)
+        start.check_split(places)
+        # After added files, the rest of an epoch is just the text that is new.
+        if start.has_other_contents and (not places or places.has_lost_place):
+            _check_second_round(start, schedule, batch_size)
     store.load_checksums()
     if loader := store.fingerprint.loader:
         may_change = schedule.may_change
@@ -309,6 +341,24 @@ def find_start(
         lambda: report_lost_steps(store, schedule.checkpoint_every)
     )
     return start, source
+
+
+def _check_second_round(
+    start: Start, schedule: TrainingSchedule, batch_size: int
+) -> None:
+    """Refuses other data for a finished run whose epochs are nearly used up."""
+    step = start.step or 0
+    if not schedule.epoch_examples or step < start.saved.get("steps", math.inf):
+        return
+    epoch_steps = schedule.epoch_examples / batch_size
+    num_left = max(schedule.total_steps - step, 0)
+    if num_left < min(epoch_steps, step) / 2:
+        raise SetupError(
+            f"epochs count from step 0, so the changed data would get only "
+            f"{format_count(num_left, 'step')}, {num_left / epoch_steps:.0%} of an "
+            f"epoch: set train.steps={step + schedule.total_steps} to train on it for "
+            "the scheme's epochs"
+        )
 
 
 def recall_start(store: RunStore, step: int | None) -> Start:

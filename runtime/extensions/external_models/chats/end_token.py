@@ -17,7 +17,7 @@ from diamond.dsl.vocabulary.external_models.imported import get_folder
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.groups import find_group, is_target
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.base.system.notes import as_warning
+from diamond.runtime.base.console.hazards import as_hazard
 from diamond.runtime.base.weights.downloads import read_weights
 from diamond.runtime.base.weights.lazy import AbsentTensor, LazyStack
 from diamond.runtime.core.data.options import ReadOptions
@@ -72,7 +72,7 @@ def _read_added_tokens(files: Mapping[str, bytes]) -> dict[int, tuple[str, bool]
 def warn_of_untrained_end(
     scheme: Scheme, options: ReadOptions, files: Mapping[str, bytes]
 ) -> None:
-    """Warns if a run freezes an output layer that has never learned the end token."""
+    """Logs a hazard if a frozen output layer has never learned the end token."""
     train, model, folder = scheme.train, scheme.model, get_folder(scheme.model)
     source = train.pretrained or folder
     if not source or not (train.adapt or train.groups):
@@ -119,9 +119,9 @@ def warn_of_untrained_end(
         setting = f"`groups = [group(paths = {json.dumps(paths)})]`"
         if train.adapt:
             setting = f"`tokens = {[*tokens, end]}` in `lora`"
-        warning = as_warning(
+        message = (
             f"answers end with {added[end][0]!r}, which `{source}` has never learned "
             "to write, and the output layer is frozen, so the model may not stop: "
             f"train it with {setting}, or use the model's variant for chat"
         )
-        options.log(warning)
+        options.log(as_hazard("untrained_end", message))

@@ -35,6 +35,7 @@ from diamond.runtime.extensions.external_models.graphs.operators.table import (
     find_row,
     list_arguments,
 )
+from diamond.runtime.extensions.external_models.graphs.overflow import OverflowCheck
 
 # A graph file is not trusted, so an operator's result is limited to this many elements
 # for the batch of all devices, and to `MAX_RANK` dims.
@@ -160,6 +161,7 @@ class _Frame:
         }
         self.has_bf16 = bool(self._learned)
         self.pooled: set[Ref] = set()
+        self._overflows = OverflowCheck()
 
     def add_learned(self, refs: Iterable[Ref]) -> None:
         """Declares that inputs were computed from weights of the tensors' type."""
@@ -218,6 +220,7 @@ class _Frame:
             shape = (abs(leaf),) if isinstance(leaf, int) else jnp.shape(leaf)
             if math.prod(shape) > MAX_VALUES or len(shape) > MAX_RANK:
                 raise ValueError(f"a result of shape {shape} is too large")
+        self._overflows.follow(ref, node, result)
         self._values["node"].append(result)
 
     def _call(self, row: Any, node: Node, args: dict[str, Any], dtype: Any) -> Any:

@@ -1,7 +1,7 @@
-"""Warns if the adapters in `start` were tuned with another tokenizer or chat template.
+"""Checks that the adapters in `start` had the run's tokenizer and chat template.
 
 A run takes only the weights from that folder, since sites fetch nothing else of it and
-a resumed run must read its data as before. So the warnings name the line to add.
+a resumed run must read its data as before. So the hazards name the line to add.
 """
 
 import json
@@ -11,6 +11,7 @@ from typing import Any
 from diamond.dsl.vocabulary.data import Chats, get_variables
 from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
 from diamond.dsl.vocabulary.scheme import Scheme
+from diamond.runtime.base.console.hazards import as_hazard
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.extensions.external_models.pretrained.start import TOKENIZER
@@ -39,7 +40,7 @@ def warn_of_other_start(
             if path.is_file() and _differ_in_tokens(path.read_bytes(), tokenizer):
                 warning = f"`{start}` was tuned with another tokenizer"
                 advice = _advise("tokenizer", f"{start}/{TOKENIZER}")
-                options.log(as_warning(f"{warning}: {advice}"))
+                options.log(as_hazard("other_start", f"{warning}: {advice}"))
             if isinstance(scheme.data, Chats):
                 _compare_templates(scheme.data, options, start, chat_files)
     except DataError as error:  # The run itself needs none of these files.
@@ -89,7 +90,7 @@ def _compare_templates(
         )
         advice = f"set `template` to a copy of it that begins with `{settings}`"
     warning = f"`{start}` was tuned with another chat template than this run has"
-    options.log(as_warning(f"{warning}: {advice}"))
+    options.log(as_hazard("other_start", f"{warning}: {advice}"))
 
 
 def _advise(setting: str, path: str) -> str:

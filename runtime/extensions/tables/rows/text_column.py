@@ -17,6 +17,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.data import Table
+from diamond.runtime.base.console.hazards import as_hazard
 from diamond.runtime.base.storage.untrusted_json import parse_json
 from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.base.system.notes import as_warning
@@ -38,6 +39,8 @@ HEAD_CHARACTERS = 32
 # Python needs about this many bytes for a text, besides its characters.
 OBJECT_BYTES = 48
 MAX_UNCACHED_ROWS = 10_000
+# Most collections have a tail of long texts, which loses little by being cut.
+MAX_CUT_SHARE = 0.5
 
 
 class TextColumn(NamedTuple):
@@ -118,10 +121,16 @@ class TextColumn(NamedTuple):
         where = f"column `{self.name}`" + (f" of `{config.files}`" if root else "")
         if root and num_empty == num_rows:
             raise DataError(f"{where} is empty: set `text` to the column of texts")
-        cut = f"is cut to the model's {self.length:,} tokens"
-        for number, fate in ((num_empty, "is empty"), (num_cut, cut)):
-            if number:
-                log(as_warning(f"{where} {fate} in {number:,} of {num_rows:,} rows"))
+        if num_empty:
+            log(as_warning(f"{where} is empty in {num_empty:,} of {num_rows:,} rows"))
+        cut = (
+            f"{where} is cut to the model's {self.length:,} tokens in {num_cut:,} of "
+            f"{num_rows:,} rows"
+        )
+        if root and num_cut > MAX_CUT_SHARE * num_rows:
+            log(as_hazard("cut_texts", f"{cut}: import it with a larger `--length`"))
+        elif num_cut:
+            log(as_warning(cut))
         return self._replace(row_bytes=OBJECT_BYTES + num_bytes // num_rows)
 
 

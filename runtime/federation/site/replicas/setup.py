@@ -21,6 +21,7 @@ from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.preflight import preflight
+from diamond.runtime.base.console.hazards import HazardLog, refuse_hazards
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import (
@@ -65,7 +66,7 @@ class SiteSetup:
         rules: How data is read. A run keeps the rules of the release with which it
             began, so that an upgrade does not change its inputs.
         check_base: Raises unless the site has the coordinator's pretrained model.
-        is_new: Whether the site has no checkpoint, and so refuses a doubtful table.
+        is_new: Whether the site has no checkpoint, and so refuses doubtful data.
     """
 
     scheme: Scheme
@@ -121,13 +122,15 @@ class SiteSetup:
             own[self.site] = None
             return [scans] * self._num_sites
 
-        data = self._open_data(gather_scans if has_scan else gather_locally, self.note)
+        log = HazardLog(self.note, scheme.train.allow)
+        data = self._open_data(gather_scans if has_scan else gather_locally, log)
         # Opening the data has shown that the policies allow reading the model's files.
         self.check_base()
         summary = summaries.summarize(scheme, data, self.site)
         if self.is_new:
             doubts = ((None, kind, name) for kind, name in summary.get("doubts", []))
             refuse_grave_doubts(doubts, scheme.data)
+            refuse_hazards(log.found)
         if not has_scan:
             # An imported model may have classes that this site lacks, so planning on
             # this site's data alone may fail. `_preview` tolerates that failure.

@@ -18,6 +18,8 @@ from diamond.runtime.actors.rounds.protocol import Rollback
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.actors.stages.member import make_stage_member, warm_up_stage
 from diamond.runtime.actors.transports.interface import Link
+from diamond.runtime.assembly.preflight import check_changed_inputs
+from diamond.runtime.base.console.hazards import HazardLog, refuse_hazards
 from diamond.runtime.base.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES, STAGE
 from diamond.runtime.base.storage.sites import FIRST_STEP
 from diamond.runtime.core.data.old_formats import Rules
@@ -75,8 +77,11 @@ def _open_spec(
     own = None
     base.check_settings(has_data=site in hosted.readers)
     if site in hosted.readers:
-        reading = ReadOptions(options.root, log=note, rules=rules)
+        log = HazardLog(note, hosted.scheme.train.allow)
+        reading = ReadOptions(options.root, log=log, rules=rules)
         own = open_own_data(hosted, site, reading, options.descriptions)
+        if not state.offer.saved_step:
+            refuse_hazards(log.found)
 
     def plan(description: DataDescription) -> PipelineSpec:
         with state.progress.show_activity("planning the stages"):
@@ -95,6 +100,8 @@ def _open_spec(
     def plan_and_agree(description: DataDescription) -> PipelineSpec:
         state.check_data(description)
         spec = plan(description)
+        if state.offer.asks_for_data:
+            check_changed_inputs(spec.session, state.run)
         warn_at_site(spec, site, note)
         check_room(spec, spec.grid.locate(site).stage, note)
         for line in spec.describe_files(spec.grid.locate(site).stage):

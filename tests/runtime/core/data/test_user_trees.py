@@ -2,7 +2,6 @@
 
 import collections
 import sys
-import warnings
 
 import jax
 import jax.numpy as jnp
@@ -12,6 +11,7 @@ import pytest
 
 import diamond
 from diamond.compiler.step.batch_tree import make_template
+from diamond.runtime.base.console.hazards import HazardLog
 from diamond.runtime.core.data.old_formats import FORMAT_1, FORMAT_1_MARKER
 from diamond.runtime.core.data.python import user_rows
 from diamond.runtime.core.data.python.user_datasets import flatten_dataset
@@ -229,17 +229,29 @@ def test_what_would_change_or_vary_is_refused_by_name(source, others, words):
         diamond.dataset(source, batch=4, **others)
 
 
-def test_missing_values_and_whole_numbers_that_float32_rounds_are_announced():
+def test_missing_values_are_announced():
     with pytest.warns(UserWarning, match="`y` has missing values"):
         diamond.dataset(pa.table({"y": [1.0, None]}), batch=2)
-    with pytest.warns(UserWarning, match="`time` has whole numbers"):
-        diamond.dataset({"time": 1.7e9 + np.arange(4)}, batch=4)
-    with pytest.warns(UserWarning, match="`x` has whole numbers"):
-        diamond.dataset(
-            (pa.table({"t": 10**12 + Y.astype(int), "f": Y / 3}), Y), batch=4
-        )
-    with warnings.catch_warnings(action="error"):
-        diamond.dataset({"x": 1.7e9 + np.arange(4) / 3, "y": np.ones(4)}, batch=4)
+
+
+@pytest.mark.parametrize(
+    ("column", "precision", "are_sure"),
+    [
+        (1.7e9 + np.arange(4), "fp32", [True]),
+        (1.7e9 + np.arange(4) / 3, "fp32", [True]),
+        (1.7e9 + np.arange(4), "fp64", []),
+        (1.7e9 * np.arange(4) + 1, "fp32", [False]),
+        (1.7e9 * np.arange(4) + 0.5, "fp32", []),
+    ],
+)
+def test_numbers_that_float32_rounds_are_a_hazard(column, precision, are_sure):
+    data = diamond.dataset(
+        (pa.table({"t": column, "f": column % 1}), column % 1), batch=4
+    )
+    log = HazardLog(lambda _: None, ())
+    with jax.enable_x64(precision == "fp64"):
+        flatten_dataset(data, precision, log)
+    assert [hazard.is_sure for hazard in log.found] == are_sure
 
 
 def test_files_keep_boolean_inputs(tmp_path):

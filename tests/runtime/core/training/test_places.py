@@ -121,7 +121,7 @@ def test_rows_go_on_where_they_were(partition, tmp_path):
     assert sorted(seen) == [*range(60)]
 
 
-def test_sites_that_add_text_are_warned_of_their_held_out_text(tmp_path, capsys):
+def test_sites_that_add_text_are_not_split_anew_unasked(tmp_path):
     def train(steps):
         scheme, _ = load_text(f"""
             data text {{
@@ -137,10 +137,55 @@ def test_sites_that_add_text_are_warned_of_their_held_out_text(tmp_path, capsys)
         (tmp_path / f"{site}.txt").write_text("some text " * 20)
     train(1)
     train(2)
-    assert "warning" not in capsys.readouterr().err
     (tmp_path / "1b.txt").write_text("more text " * 20)
-    train(3)
-    assert "hold out some that it has trained on" in capsys.readouterr().err
+    with pytest.raises(diamond.Failure, match="split anew"):
+        train(3)
+
+
+def train_text(folder, settings, held_out=0.2):
+    scheme = diamond.loads(f"""
+        data text {{ files = "*.txt"; context = 4; batch = 2; held_out = {held_out} }}
+        train {{ optimizer = sgd(lr = 1.0); {settings} }}""")
+    parts = {"model": Counter(), "loss": lambda model, x: model(x["x"]).mean()}
+    return diamond.run(scheme, folder / "run", folder, change=True, **parts).steps
+
+
+def test_an_edited_text_is_not_split_anew_unasked(tmp_path):
+    (tmp_path / "a.txt").write_text("some text " * 20)
+    train_text(tmp_path, "steps = 1")
+    (tmp_path / "b.txt").write_text("more text " * 20)
+    train_text(tmp_path, "steps = 2")
+    (tmp_path / "a.txt").write_text("other text " * 20)
+    with pytest.raises(diamond.Failure, match="split anew"):
+        train_text(tmp_path, "steps = 3")
+    assert train_text(tmp_path, "steps = 3; allow = [new_split]") == 3
+
+
+def test_a_second_round_is_not_cut_short_by_the_epochs_of_the_first(tmp_path):
+    (tmp_path / "a.txt").write_text("8 bytes " * 10 + ".")
+    assert train_text(tmp_path, "steps = 1 epoch", held_out=0) == 10
+    (tmp_path / "b.txt").write_text("8 bytes ")
+    assert train_text(tmp_path, "steps = 1 epoch", held_out=0) == 11
+    for file in tmp_path.glob("*.txt"):
+        file.unlink()
+    (tmp_path / "c.txt").write_text("8 others" * 12 + ".")
+    with pytest.raises(diamond.Failure, match=r"only 1 step, .* train\.steps=23 "):
+        train_text(tmp_path, "steps = 1 epoch", held_out=0)
+    assert train_text(tmp_path, "steps = 2 epochs", held_out=0) == 24
+
+
+def test_a_dataset_from_python_is_not_split_anew_unasked(tmp_path):
+    def train(num_rows, settings, held_out=0.25):
+        data = diamond.dataset({"x": np.arange(num_rows)}, batch=2, held_out=held_out)
+        parts = {"model": Counter(), "loss": lambda model, x: model(x["x"]).mean()}
+        scheme = diamond.loads(f"train {{ {settings} }}")
+        return diamond.run(scheme, tmp_path, data=data, change=True, **parts)
+
+    train(8, "steps = 1")
+    for num_rows, held_out in (12, 0.25), (8, 0.5):
+        with pytest.raises(diamond.Failure, match="split anew"):
+            train(num_rows, "steps = 2", held_out)
+    assert train(12, "steps = 2; allow = [new_split]").steps == 2
 
 
 def test_a_table_with_a_further_file_is_not_split_anew_unasked(tmp_path):

@@ -9,6 +9,7 @@ import numpy as np
 import optax
 import pytest
 from flax import nnx
+from PIL import Image
 
 import diamond
 from diamond.dsl.emit import emit_scheme
@@ -166,6 +167,42 @@ def test_hosts_refuse_a_hazard_unless_allowed(start, monkeypatch, word, train):
     with pytest.raises(InvalidSchemeError, match=rf"`allow = \[{word}\]`"):
         start(data, train)
     assert word not in start(data, f"{train}; allow = [{word}]")
+
+
+def at_new_site(scheme, root, watcher):
+    setup = SiteSetup(scheme, 0, root, {}, True, watcher.note, is_new=True)
+    setup.open_spec(Echo(), lambda *_: kill(), "")
+
+
+def in_comparison(scheme, root, watcher):
+    diamond.compare({"a": scheme}, steps=1, seeds=1, root=root, progress=False)
+
+
+@pytest.mark.parametrize("start", [on_mesh, on_actors], indirect=True)
+def test_unscaled_inputs_are_refused_unless_allowed(start, monkeypatch, tmp_path):
+    for module in run, launch:
+        monkeypatch.setattr(module, "open_run", open_run)
+        monkeypatch.setattr(module, "check_new_codecs", lambda *_: kill())
+    rows = "".join(f"{500 + i},{i % 2}\n" for i in range(20))
+    (tmp_path / "a.csv").write_text(f"x,y\n{rows}")
+    table, mlp = 'table {{ files = "a.csv"; target = y; batch = 4; {} }}', "mlp { }"
+    with pytest.raises(
+        InvalidSchemeError, match=r"`scale = standard`.*unscaled_inputs"
+    ):
+        start(table.format(""), "", mlp)
+    assert "scale" not in start(table.format("scale = standard"), "", mlp)
+    assert "scale" not in start(table.format(""), "allow = [unscaled_inputs]", mlp)
+
+
+@pytest.mark.parametrize("start", [at_new_site, in_comparison], indirect=True)
+def test_sites_and_comparisons_refuse_a_hazard_of_the_data(start, tmp_path):
+    for name in "cat", "Cat ", "dog":
+        (tmp_path / "pets" / name).mkdir(parents=True)
+        for index in range(4):
+            Image.new("RGB", (2, 2)).save(tmp_path / "pets" / name / f"{index}.png")
+    images = 'images { files = "pets"; size = [2, 2]; batch = 4; held_out = 0.25 }'
+    with pytest.raises(InvalidSchemeError, match=r"look alike.*alike_classes"):
+        start(images, "", "mlp { width = 2 }")
 
 
 def test_an_unknown_metric_is_refused(start):

@@ -243,7 +243,7 @@ def test_a_run_keeps_its_place_from_its_text_to_a_store_that_grows(monkeypatch):
     monkeypatch.setattr(stream, "MAX_SMALL_TOKENS", 0)
     monkeypatch.setattr(stream, "BLOCK_TOKENS", 12)
     first = open_data(TEXT)
-    rules = CURRENT._replace(place=Place((), first.fingerprint.find_places(3), 3))
+    rules = CURRENT._replace(place=Place((), first.fingerprint.places.describe(3), 3))
     call("--out=s3://lab/data/out")
     Path("web/a.jsonl").write_text(to_lines("some more text to read"))
     call("--out=s3://lab/data/out")

@@ -27,6 +27,7 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.sources import open_data
+from diamond.runtime.base.console.hazards import HazardLog
 from diamond.runtime.base.storage.caches.entries import load_cached
 from diamond.runtime.core.data import DataError
 from diamond.runtime.core.data.options import ReadOptions
@@ -294,3 +295,13 @@ def test_classes_keep_their_outputs_of_a_kept_head(
     data = open_data(TERM, ReadOptions(tmp_path, model=MODEL))
     assert data.fingerprint.preprocessing["classes"] == classes
     assert (data.num_classes, data.arrays["y"][:2].tolist()) == (len(classes), first)
+
+
+@pytest.mark.parametrize(("num_long", "kinds"), [(8, []), (9, ["cut_texts"])])
+@pytest.mark.usefixtures("encode")
+def test_texts_of_which_most_are_cut_are_a_hazard(tmp_path, num_long, kinds):
+    texts = ["a " * 40] * num_long + ["a"] * (16 - num_long)
+    write(tmp_path / "b.csv", note=texts, label=LABELS)
+    log = HazardLog(lambda _: None, ())
+    open_data(replace(TERM, files="b.csv"), ReadOptions(tmp_path, model=MODEL, log=log))
+    assert [hazard.kind for hazard in log.found] == kinds

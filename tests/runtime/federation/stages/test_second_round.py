@@ -18,6 +18,7 @@ from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.core.data.place import BatchSize, Place
 from diamond.runtime.core.training.metrics import RESTARTS_COMPARISON
 from diamond.runtime.failures import SetupError
+from diamond.runtime.federation.messages.protocol import DeclinedError
 from diamond.runtime.federation.stages.new_data import begin_epoch_at, report_new_data
 from diamond.runtime.inference.trained_run import read_run
 from tests.helpers.model_folders import write_chat_project, write_folder
@@ -51,7 +52,8 @@ def give_chats(group, count):
 def test_a_finished_run_counts_its_epochs_anew_on_other_chats(tmp_path, monkeypatch):
     # The worst loss counts as the best, so the first round's would win a comparison.
     train = "adapt = lora(rank = 1); steps = 1 epoch; evaluate = 3"
-    group = open_group(tmp_path, monkeypatch, f"{train}; keep = best(better = higher)")
+    train += "; keep = best(better = higher); allow = [new_split]"
+    group = open_group(tmp_path, monkeypatch, train)
     give_chats(group, 10)
     assert group.train().steps == 3
     give_chats(group, 15)
@@ -59,24 +61,44 @@ def test_a_finished_run_counts_its_epochs_anew_on_other_chats(tmp_path, monkeypa
     assert (result.steps, result.best_step) == (8, 6)
     assert read_run(group.run_dir).step == 6
     assert group.coordinator.count("other data for 5 steps, up to step 8")
-    assert group.coordinator.count("hold out some that it has trained on")
     assert all("changed since this site last agreed" in x for x in group.shown[-2:])
 
 
 @pytest.mark.slow
-def test_a_split_by_content_needs_no_warning_in_a_second_round(tmp_path, monkeypatch):
+def test_a_split_by_content_outlasts_a_second_round(tmp_path, monkeypatch):
     group = open_group(tmp_path, monkeypatch, "adapt = lora(rank = 1); steps = 1 epoch")
     group.text = re.sub(r"(split *= )position", r"\1content", group.text)
     give_chats(group, 10)
     assert group.train().steps == 4
     give_chats(group, 15)
     assert group.train(may_change=True).steps > 4
-    assert not group.coordinator.count("hold out some that it has trained on")
+
+
+@pytest.mark.slow
+def test_a_split_by_position_is_not_drawn_anew_unasked(tmp_path, monkeypatch):
+    group = open_group(tmp_path, monkeypatch, "adapt = lora(rank = 1); steps = 1 epoch")
+    give_chats(group, 10)
+    assert group.train().steps == 3
+    give_chats(group, 15)
+
+    def join_again(site):
+        with pytest.raises(DeclinedError):  # It waits, and then gets another scheme.
+            group.join(site)
+        return group.join(site)
+
+    sites = [group.start(partial(join_again, site)) for site in range(2)]
+    with pytest.raises(SetupError, match=r"split anew.*new_split"):
+        group.serve(may_change=True)
+    group.text = group.text.replace("train {", "train { allow = [new_split]")
+    assert group.serve(may_change=True).steps == 8
+    assert [site.result(PATIENCE).steps for site in sites] == [8, 8]
 
 
 @pytest.mark.slow
 def test_a_branch_with_other_chats_equals_the_run_that_goes_on(tmp_path, monkeypatch):
-    group = open_group(tmp_path, monkeypatch, "adapt = lora; steps = 0.25 epochs")
+    group = open_group(
+        tmp_path, monkeypatch, "adapt = lora; steps = 0.25 epochs; allow = [new_split]"
+    )
     assert group.train().steps == 2
     folders = [group.run_dir, group.site_dir(0), group.site_dir(1)]
     origins = [shutil.copytree(x, x.with_name("origin")) for x in folders]

@@ -7,6 +7,7 @@ import pytest
 
 import diamond
 from diamond.dsl.vocabulary.queries.groups import is_target
+from diamond.runtime.base.console.hazards import HazardLog
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
     describe_pretrained,
@@ -43,7 +44,9 @@ def test_an_untrained_end_token_that_is_frozen_is_named(tmp_path, row, train, is
         f'train {{ pretrained = "base"; {train} }}'
     )
     scheme = diamond.load(tmp_path / "a.diamond")
-    describe_pretrained(scheme, ReadOptions(tmp_path, log=notes.append), None)
+    log = HazardLog(notes.append, ())
+    describe_pretrained(scheme, ReadOptions(tmp_path, log=log), None)
+    assert [hazard.kind for hazard in log.found] == ["untrained_end"] * is_told
     advice = 'group(paths = ["head/kernel", "embed"])'
     advice = "`tokens = [2]` in `lora`" if train == LORA else advice
     assert [("'<end>'" in x, advice in x) for x in notes] == [(True, True)] * is_told

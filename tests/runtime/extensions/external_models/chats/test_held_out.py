@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from diamond.dsl.load import load_text
-from diamond.runtime.core.training.saving.places import warn_of_new_split
+from diamond.runtime.core.training.saving.places import moves_split
 from diamond.runtime.extensions.external_models.chats.files import Chat
 from diamond.runtime.extensions.external_models.chats.held_out import compute_key
 from diamond.runtime.failures import DataError
@@ -47,15 +47,14 @@ def test_a_tiny_file_may_hold_out_nothing_but_not_everything(open_chats, notes):
 
 
 @pytest.mark.parametrize(
-    ("change", "is_told"),
+    ("change", "is_moved"),
     [
         ({"files": "d", "context": 8, "held_out": 0.01}, False),
         ({"held_out": 0.1}, True),
         ({"split": "position"}, True),
     ],
 )
-def test_only_a_change_that_moves_conversations_is_warned_of(notes, change, is_told):
+def test_few_changes_move_conversations(change, is_moved):
     old, _ = load_text('data chats { files = "c" }')
     new = replace(old, data=replace(old.data, **change))
-    warn_of_new_split(old, new, {}, notes.append)
-    assert bool(notes) == is_told
+    assert moves_split(old, new, has_other_contents=True) == is_moved

@@ -6,6 +6,7 @@ import re
 import pytest
 
 import diamond
+from diamond.runtime.base.console.hazards import HazardLog
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.extensions.external_models.pretrained.pretrained_files import (
     describe_pretrained,
@@ -32,7 +33,9 @@ def warn(tmp_path):
         data = diamond.Chats("c.jsonl", **settings)
         scheme = diamond.Scheme("s", diamond.Transformer(), data, train)
         notes = []
-        describe_pretrained(scheme, ReadOptions(tmp_path, log=notes.append), None)
+        log = HazardLog(notes.append, ())
+        describe_pretrained(scheme, ReadOptions(tmp_path, log=log), None)
+        assert len(log.found) == sum("was tuned with" in note for note in notes)
         return " ".join(note for note in notes if "`start`" in note)
 
     return warn
