@@ -11,6 +11,7 @@ Processes then exchange metadata such as counts, shapes and digests, but no exam
 
 import contextlib
 import dataclasses
+import itertools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -76,6 +77,7 @@ if TYPE_CHECKING:
 
 # With a column of 120 +- 20, a default `mlp` falls from an accuracy of 0.94 to 0.73.
 MAX_UNSCALED = 100
+MAX_CHECKED_SITES = 32  # There may be thousands of clients.
 
 
 def open_scheme_data(
@@ -135,7 +137,7 @@ def open_scheme_data(
     with explain_missing_library("table", "pyarrow"):
         from diamond.runtime.extensions.tables.sites.join import Parties, join_tables
     parties = Parties(*_find_parties(scheme, rank, num_processes), gather_results)
-    return join_tables(config, opener.options, parties)
+    return _check_scale(join_tables(config, opener.options, parties), scheme, log)
 
 
 def _check_scale(data: Dataset, scheme: Scheme, log: LogFn) -> Dataset:
@@ -146,15 +148,18 @@ def _check_scale(data: Dataset, scheme: Scheme, log: LogFn) -> Dataset:
     # Nothing may depend on a private run's rows without noise, not even a refusal.
     if table.scale != "none" or scheme.train.privacy:
         return data
-    own = next(iter(data.datasets.values())) if isinstance(data, SiteDataset) else data
-    if own.num_examples:
-        rows: Any = own.batch_at(0)["x"]
+    sites = data.datasets.values() if isinstance(data, SiteDataset) else [data]
+    for site in itertools.islice(
+        (x for x in sites if x.num_examples), MAX_CHECKED_SITES
+    ):
+        rows: Any = site.batch_at(0)["x"]
         if np.median(np.abs(rows), axis=0).max(initial=0) > MAX_UNSCALED:
             message = (
                 f"an input of the table is typically beyond {MAX_UNSCALED}, and `mlp` "
                 "hardly learns from such numbers: add `scale = standard` to `data`"
             )
             log(as_hazard("unscaled_inputs", message))
+            break
     return data
 
 

@@ -41,12 +41,12 @@ from diamond.runtime.core.tasks.user_code.user_codec import check_codec_padding
 from diamond.runtime.core.training.engine import Engine
 from diamond.runtime.core.training.evaluation.replica_metrics import ReplicaMetrics
 from diamond.runtime.core.training.evaluation.site_metrics import find_named_losses
+from diamond.runtime.core.training.saving.places import refuse_new_inputs
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.failures import (
     DataError,
     InvalidSchemeError,
-    SetupError,
     format_reason,
     wrap_value_errors,
 )
@@ -144,8 +144,6 @@ def check_new_table(session: Session) -> None:
 
 def check_changed_inputs(session: Session, trained: RunDirectory) -> None:
     """Refuses data that would give the weights in `trained` other inputs or classes."""
-    if "new_inputs" in session.scheme.train.allow:
-        return
     old, new = trained.read_inputs(), json.loads(json.dumps(session.inputs))
     changes = []
     if old.get("classes") and new.get("classes") not in (None, old["classes"]):
@@ -157,11 +155,7 @@ def check_changed_inputs(session: Session, trained: RunDirectory) -> None:
 
         changes += iter_changed_columns(table, old, new)
     if changes:
-        raise SetupError(
-            f"the trained weights do not fit the changed data, since {changes[0]}: "
-            "train in a new directory, or have them learn anew with `allow = "
-            "[new_inputs]` in `train`"
-        )
+        refuse_new_inputs(session.scheme, changes[0])
 
 
 def check_hazards(session: Session, note: LogFn, *, is_new: bool) -> None:

@@ -45,9 +45,9 @@ class _HazardNote(WarningNote):
     hazard: Hazard
 
 
-def as_hazard(kind: HazardKind, message: str, *, is_sure: bool = True) -> WarningNote:
+def as_hazard(kind: HazardKind, message: str) -> WarningNote:
     """Returns a warning that also refuses a new run, if it reaches a `HazardLog`."""
-    hazard = Hazard(kind, message, is_sure)
+    hazard = Hazard(kind, message)
     note = _HazardNote(as_warning(hazard.describe()))
     note.hazard = hazard
     return note

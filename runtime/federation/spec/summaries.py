@@ -190,7 +190,7 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
             num_examples=num_train,
             num_classes=classes,
         )
-        return UserDataset(flat, template, dtypes, {})
+        return UserDataset(flat, template, dtypes)
     shards = {
         name: (size // num_sites, *rest) for name, (size, *rest) in shapes.items()
     }
@@ -203,7 +203,7 @@ def make_stand_in(scheme: Scheme, summaries: Sequence[SiteSummary]) -> Dataset:
     )
     counts += [SiteCounts(0, 0, {})] * (num_sites - len(counts))
     sites = SiteDataset({0: shard}, tuple(counts), classes, fingerprint)
-    return sites if template is None else UserDataset(sites, template, dtypes, {})
+    return sites if template is None else UserDataset(sites, template, dtypes)
 
 
 def _restore_template(node: Any) -> Any:

@@ -79,9 +79,11 @@ class _WeightLoader:
         assert self._load is not None
         return self._load(params)
 
-    def reopen(self) -> None:
-        """Opens the files anew, and checks them against the model."""
-        self._load = self._open_session().task.load_weights
+    def reopen(self) -> Session:
+        """Opens the files anew, and returns the session that has checked them."""
+        session = self._open_session()
+        self._load = session.task.load_weights
+        return session
 
 
 @pause_collector()
@@ -267,12 +269,16 @@ class PipelineSpec(RunSpec):
         """The files of any pretrained weights."""
         return Shards(self.session.scheme, self.session.root)
 
-    def reopen_weights(self) -> None:
-        """Lets the stages load files that were missing when they were planned."""
+    def reopen_weights(self) -> Session:
+        """Lets the stages load files that were missing when they were planned.
+
+        Returns:
+            A session with any hazards that these files show.
+        """
         loader = self.session.task.load_weights
         assert isinstance(loader, _WeightLoader)
-        loader.reopen()
         vars(self).pop("shards", None)
+        return loader.reopen()
 
     def describe_files(self, stage: int) -> list[str]:
         """Returns a line with a stage's files of weights, if the model has several."""

@@ -59,7 +59,7 @@ from diamond.runtime.tools.comparison.identity import (
     identify_training,
 )
 from diamond.runtime.tools.comparison.journal import Journal
-from diamond.runtime.tools.comparison.names import name_training
+from diamond.runtime.tools.comparison.names import RECORD_KEY, name_training
 from diamond.runtime.tools.comparison.programs import (
     SharedPrograms,
     list_differing_numbers,
@@ -170,9 +170,6 @@ class Trainer:
         with keep_precision():
             session = self._open_session(scheme, root, self.note)
             check_measurable(session, self.target, offers_loss=True)
-            with fail_together(self.peers):
-                check_hazards(session, self.note, is_new=True)
-            check_new_table(session)
             is_here = scheme.device in (None, "measured")
             is_on_cpu = is_here and jax.default_backend() == "cpu"
             plan = add_work(
@@ -185,8 +182,16 @@ class Trainer:
             held_out = hash_held_out(session)
             identity = identify_training(session, root, self.plugins, held_out)
         digest = self.peers.run_on_first(lambda: name_training(identity, self.journal))
+        if not self.peers.run_on_first(lambda: self._has_results(digest)):
+            with fail_together(self.peers):
+                check_hazards(session, self.note, is_new=True)
+            check_new_table(session)
         self._optimizers.append(session.scheme.train.optimizer)
         return Candidate(label, session.scheme, root, plan, digest, held_out)
+
+    def _has_results(self, digest: str) -> bool:
+        keys = self.journal.list_keys()
+        return any(digest in key and RECORD_KEY not in key for key in keys)
 
     def run(self, candidate: Candidate, seed: int) -> Trial:
         """Returns a trial from the journal, or trains it and keeps it there."""

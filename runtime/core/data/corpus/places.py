@@ -168,11 +168,11 @@ class SourcePlaces:
 
         if old and not is_kept:
             self.has_lost_place = True
+            self.has_new_split |= fraction > 0  # Even other files may overlap the old.
             # Other files with about as many tokens probably have the same text.
             is_alike = math.isclose(len(text), old.text.num_tokens, rel_tol=0.01)
             if has_old_text or is_alike or set(files) & set(old.files):
                 options.log(as_warning(_LOST.format(label)))
-                self.has_new_split |= fraction > 0
             else:
                 options.log(_NEW.format(label))
                 streams = []

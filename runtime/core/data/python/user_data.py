@@ -172,7 +172,7 @@ def dataset(
         dealt = partition_dataset(to_rows(whole), partition, count, None, num_drawn)
         digests = {**whole.fingerprint.digests, "data.sites": f"{count}, {partition}"}
         dealt = replace(dealt, fingerprint=replace(whole.fingerprint, digests=digests))
-        return UserDataset(dealt, whole.template, whole.source_dtypes, whole.rounded)
+        return UserDataset(dealt, whole.template, whole.source_dtypes, whole.blurred)
     fraction: Any = 0.0
     other = None if isinstance(held_out, Mapping) and not held_out else held_out
     if isinstance(held_out, Real | None):
@@ -209,7 +209,7 @@ def dataset(
     rows = open_rows(source, template, forms, "the data")
     sample = rows.arrays or scan_rows(rows)
     source_dtypes, narrowed = _narrow(sample)
-    rounded = _list_rounded(sample)
+    blurred = _check_rounding(sample)
     dtypes = choose_dtypes(source_dtypes)
     # These settings determine the batches, so they must also match on resume.
     settings = {"data.batch": batch, HELD_OUT_KEY: fraction, "data.seed": seed}
@@ -238,7 +238,7 @@ def dataset(
     )
     padded_template = add_masks(template, forms)
     if rows.arrays and other is None:
-        return UserDataset(shuffled, padded_template, source_dtypes, rounded)
+        return UserDataset(shuffled, padded_template, source_dtypes, blurred)
 
     shapes = {name: (batch, *array.shape[1:]) for name, array in sample.items()}
 
@@ -260,7 +260,7 @@ def dataset(
         classes,
     )
     index = partial(index_rows, shuffled, rows, held_out_batch)
-    return UserDataset(flat, padded_template, source_dtypes, rounded, index)
+    return UserDataset(flat, padded_template, source_dtypes, blurred, index)
 
 
 def to_dataset(data: Any) -> Dataset:
@@ -370,7 +370,7 @@ def _open_loader(
     flat = for_process(0, lambda value: [value])
     template = add_masks(items.template, items.forms)
     return UserDataset(
-        flat, template, source_dtypes, _list_rounded(first), for_process=for_process
+        flat, template, source_dtypes, _check_rounding(first), for_process=for_process
     )
 
 
@@ -417,7 +417,7 @@ def _open_function(
         num_classes=classes,
     )
     return UserDataset(
-        flat, add_masks(template, forms), source_dtypes, _list_rounded(first_batch)
+        flat, add_masks(template, forms), source_dtypes, _check_rounding(first_batch)
     )
 
 
@@ -438,9 +438,9 @@ def _narrow(arrays: Batch) -> tuple[Dtypes, Batch]:
     return source_dtypes, narrowed
 
 
-def _list_rounded(arrays: Mapping[str, Any]) -> dict[str, bool]:
-    """Returns `UserDataset.rounded`, given some of the examples."""
-    found = {}
+def _check_rounding(arrays: Mapping[str, Any]) -> list[str]:
+    """Warns of large numbers that float32 rounds, and returns `UserDataset.blurred`."""
+    blurred = []
     for name, array in arrays.items():
         if array.dtype != np.float64 or not array.size:
             continue
@@ -454,8 +454,13 @@ def _list_rounded(arrays: Mapping[str, Any]) -> dict[str, bool]:
         is_blurred = ((errors > MAX_ROUNDING * spreads) & (spreads > 0)).any()
         is_whole = (array == np.round(array)).all(axis=0)
         if is_blurred or (is_whole & (errors > 0)).any():
-            found[name] = bool(is_blurred)
-    return found
+            warn_user(
+                f"`{name}` has large numbers, such as times or ids, that float32 "
+                "rounds: subtract an offset or scale them, unless the run is in fp64"
+            )
+        if is_blurred:
+            blurred.append(name)
+    return blurred
 
 
 def _check_batch(

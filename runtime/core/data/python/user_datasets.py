@@ -5,7 +5,7 @@ inside it, which `flatten_dataset` returns.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import jax
@@ -89,8 +89,7 @@ class UserDataset(OldDatasetNames):
         flat: The same data with batches as flat dicts.
         template: The user's tree, with the name of each array in its place.
         source_dtypes: The type that each array had, before any narrowing to 32 bits.
-        rounded: The arrays with large numbers that float32 would change, and for each
-            whether that blurs the differences between examples.
+        blurred: The arrays in which float32 would blur how the examples differ.
         to_rows: For a map-style dataset, a function that returns it as an
             `ArrayDataset`, whose rows can be dealt to sites or sampled.
         for_process: For a loader, a function that returns `flat` as one of several
@@ -101,7 +100,7 @@ class UserDataset(OldDatasetNames):
     flat: ArrayDataset | FunctionDataset | SiteDataset
     template: Template
     source_dtypes: Dtypes
-    rounded: Mapping[str, bool]
+    blurred: Sequence[str] = ()
     to_rows: Callable[[], ArrayDataset] | None = None
     for_process: Callable[[int, Gather], FunctionDataset] | None = None
 
@@ -177,13 +176,13 @@ def flatten_dataset(
     if not isinstance(data, UserDataset):
         return data, {name: name for name in data.example_shapes()}
     flat, dtypes = data.flat, choose_dtypes(data.source_dtypes, precision)
-    for name, is_blurred in data.rounded.items():
+    for name in data.blurred:
         if dtypes[name] == np.float32:
             message = (
-                f"`{name}` has large numbers, such as times or ids, that float32 "
-                "rounds: subtract an offset, or set `precision = fp64`"
+                f"float32 blurs the differences within `{name}`: subtract an offset, "
+                "or set `precision = fp64`"
             )
-            log(as_hazard("rounded_numbers", message, is_sure=is_blurred))
+            log(as_hazard("rounded_numbers", message))
     if rules.widens_integers:
         # The first release widened the types of all data but the batches of a function.
         if data.num_examples is not None:
@@ -206,5 +205,5 @@ def flatten_dataset(
 def restore_tree(source: object, flat: ArrayDataset | SiteDataset) -> Dataset:
     """Gives the batches of `flat` the structure of those of `source`, if it has any."""
     if isinstance(source, UserDataset):
-        return UserDataset(flat, source.template, source.source_dtypes, source.rounded)
+        return UserDataset(flat, source.template, source.source_dtypes, source.blurred)
     return flat

@@ -145,9 +145,19 @@ def refuse_new_split(scheme: Scheme) -> None:
     """Refuses a change that has moved the held-out split, unless that is allowed."""
     if "new_split" not in scheme.train.allow:
         raise SetupError(
-            "the data would be split anew, so the run could hold out examples "
-            "that it has trained on: name new examples as `held_out`, set `held_out = "
-            "0`, or accept too low a loss with `allow = [new_split]` in `train`"
+            "the data would be split anew, so the run could hold out examples that it "
+            "has trained on: undo the change, or accept too low a loss with `allow = "
+            "[new_split]` in `train`; only a fraction as `held_out` moves in this way"
+        )
+
+
+def refuse_new_inputs(scheme: Scheme, reason: str) -> None:
+    """Refuses a change of what trained weights get, unless that is allowed."""
+    if "new_inputs" not in scheme.train.allow:
+        raise SetupError(
+            f"the trained weights do not fit the changed data, since {reason}: train "
+            "in a new directory, or have them learn anew with `allow = [new_inputs]` "
+            "in `train`"
         )
 
 

@@ -23,9 +23,10 @@ from typing import Any
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.legality.timeline import iter_phases, iter_stretches
 from diamond.dsl.syntax.printer import format_term
-from diamond.dsl.vocabulary import Call, Local, Scheme
+from diamond.dsl.vocabulary import Call, Local, Scheme, Table
 from diamond.dsl.vocabulary.losses import drop_z_loss
 from diamond.dsl.vocabulary.plugins import PluginRule
+from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period
 from diamond.dsl.vocabulary.queries.traits import is_choco
 from diamond.dsl.vocabulary.registry import term_name
@@ -64,6 +65,7 @@ from diamond.runtime.core.training.saving.places import (
     check_place,
     measure_batch,
     moves_split,
+    refuse_new_inputs,
     refuse_new_split,
     resume_loader,
 )
@@ -184,8 +186,8 @@ class Start:
         was, now = (x.get("fields", {}) for x in (self.saved, self.current))
         if places:
             is_moved = places.has_new_split
-        elif fraction := float(now.get(HELD_OUT_KEY, 0)):
-            is_moved = has_other_contents or fraction > float(was.get(HELD_OUT_KEY, 0))
+        elif (fraction := now.get(HELD_OUT_KEY, "0")) not in ("0", "0.0", "False"):
+            is_moved = has_other_contents or fraction != was.get(HELD_OUT_KEY)
         elif has_other_contents or any(
             was.get(x) != now.get(x) for x in ("data", "model")
         ):
@@ -254,6 +256,7 @@ def plan_start(
         _check_messages(step, start.saved_scheme, start.current_scheme)
         _check_outer_schedules(step, start.saved_scheme, start.current_scheme)
         _check_neighbours(step, start.saved_scheme, start.current_scheme)
+        _check_scale(start.saved_scheme, start.current_scheme)
         note("\n  ".join(["the scheme has changed:", *changes]))
     if step <= schedule.total_steps:  # Otherwise no step would use the new length.
         compatibility.note_changes(saved, current, note)
@@ -447,6 +450,14 @@ def _check_outer_schedules(step: int, old: Scheme, new: Scheme) -> None:
                 "counts rounds, and would jump: keep `every`, or give `outer` a "
                 "constant rate"
             )
+
+
+def _check_scale(old: Scheme, new: Scheme) -> None:
+    """Refuses another `scale` of a table, which the trained weights would not fit."""
+    if not (isinstance(old.data, Table) and isinstance(new.data, Table)):
+        return
+    if old.data.scale != new.data.scale and find_regime(new.model).has_gradients:
+        refuse_new_inputs(new, "its numbers have another `scale`")
 
 
 def _check_neighbours(step: int, old: Scheme, new: Scheme) -> None:

@@ -69,7 +69,7 @@ def _read_added_tokens(files: Mapping[str, bytes]) -> dict[int, tuple[str, bool]
         return {int(x["id"]): (str(x["content"]), x["special"]) for x in added}
 
 
-def warn_of_untrained_end(
+def check_end_token(
     scheme: Scheme, options: ReadOptions, files: Mapping[str, bytes]
 ) -> None:
     """Logs a hazard if a frozen output layer has never learned the end token."""

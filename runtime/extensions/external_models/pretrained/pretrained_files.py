@@ -36,7 +36,7 @@ from diamond.runtime.extensions.external_models.pretrained.start import (
     list_absent,
 )
 from diamond.runtime.extensions.external_models.pretrained.start_files import (
-    warn_of_other_start,
+    check_start_files,
 )
 from diamond.runtime.failures import as_data_error
 
@@ -63,7 +63,7 @@ def describe_pretrained(
             read_model_files,
         )
         from diamond.runtime.extensions.external_models.chats.end_token import (
-            warn_of_untrained_end,
+            check_end_token,
         )
 
         # These files are read from the model's folder and not taken from the data. The
@@ -72,10 +72,10 @@ def describe_pretrained(
         found = read_model_files(
             scheme.data, root, scheme.model, scheme.train.pretrained
         )
-        warn_of_untrained_end(scheme, options, found)
+        check_end_token(scheme, options, found)
         used = {name: base64.b64encode(data).decode() for name, data in found.items()}
         tokenizer = found[TOKENIZER].decode()
-    warn_of_other_start(scheme, options, tokenizer, found)
+    check_start_files(scheme, options, tokenizer, found)
     entries: dict[str, Any] = {}
     if download := open_download(scheme, root):
         entries[IMPORTED_KEY] = str(download.folder.resolve())

@@ -24,7 +24,7 @@ _ANSWER = {"role": "assistant", "content": " a "}
 _PROBES = [_QUESTION, _ANSWER] * 2, [_SYSTEM, _QUESTION, _ANSWER]
 
 
-def warn_of_other_start(
+def check_start_files(
     scheme: Scheme,
     options: ReadOptions,
     tokenizer: str | None,

@@ -86,6 +86,7 @@ class ReplicaSite:
             descriptions=options.descriptions,
             rules=rules,
             is_new=not state.run.list_saved_steps(),
+            has_run_begun=bool(state.offer.saved_step),
         )
         if scheme.train.privacy:
             # The names leave with the description of the data, before any step.

@@ -66,7 +66,8 @@ class SiteSetup:
         rules: How data is read. A run keeps the rules of the release with which it
             began, so that an upgrade does not change its inputs.
         check_base: Raises unless the site has the coordinator's pretrained model.
-        is_new: Whether the site has no checkpoint, and so refuses doubtful data.
+        is_new: Whether the site has no checkpoint, and so refuses a doubtful table.
+        has_run_begun: Whether others have one, so that the scheme's data is fixed.
     """
 
     scheme: Scheme
@@ -80,6 +81,7 @@ class SiteSetup:
     rules: Rules = CURRENT
     check_base: Callable[[], None] = lambda: None
     is_new: bool = False
+    has_run_begun: bool = False
 
     @property
     def _num_sites(self) -> int:
@@ -130,6 +132,7 @@ class SiteSetup:
         if self.is_new:
             doubts = ((None, kind, name) for kind, name in summary.get("doubts", []))
             refuse_grave_doubts(doubts, scheme.data)
+        if self.is_new and not self.has_run_begun:
             refuse_hazards(log.found)
         if not has_scan:
             # An imported model may have classes that this site lacks, so planning on

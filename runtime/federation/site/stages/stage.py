@@ -18,7 +18,7 @@ from diamond.runtime.actors.rounds.protocol import Rollback
 from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.actors.stages.member import make_stage_member, warm_up_stage
 from diamond.runtime.actors.transports.interface import Link
-from diamond.runtime.assembly.preflight import check_changed_inputs
+from diamond.runtime.assembly.preflight import check_changed_inputs, check_hazards
 from diamond.runtime.base.console.hazards import HazardLog, refuse_hazards
 from diamond.runtime.base.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES, STAGE
 from diamond.runtime.base.storage.sites import FIRST_STEP
@@ -74,13 +74,13 @@ def _open_spec(
     note = state.progress.note
     base = state.open_base(hosted.scheme)
     site = state.identity.site
-    own = None
+    own, is_new = None, not state.offer.saved_step
     base.check_settings(has_data=site in hosted.readers)
     if site in hosted.readers:
         log = HazardLog(note, hosted.scheme.train.allow)
         reading = ReadOptions(options.root, log=log, rules=rules)
         own = open_own_data(hosted, site, reading, options.descriptions)
-        if not state.offer.saved_step:
+        if is_new:
             refuse_hazards(log.found)
 
     def plan(description: DataDescription) -> PipelineSpec:
@@ -100,6 +100,7 @@ def _open_spec(
     def plan_and_agree(description: DataDescription) -> PipelineSpec:
         state.check_data(description)
         spec = plan(description)
+        check_hazards(spec.session, note, is_new=is_new)
         if state.offer.asks_for_data:
             check_changed_inputs(spec.session, state.run)
         warn_at_site(spec, site, note)
@@ -130,7 +131,7 @@ def _open_spec(
         obtain_weights(state, fetcher, hosted.scheme, unread)
         if spec.shards.list_absent() - unread:
             spec.base_digests = base.check_weights(unread, may_defer=True)
-            spec.reopen_weights()
+            check_hazards(spec.reopen_weights(), note, is_new=is_new)
         return spec
 
     if own is None:

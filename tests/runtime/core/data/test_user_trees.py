@@ -2,6 +2,7 @@
 
 import collections
 import sys
+import warnings
 
 import jax
 import jax.numpy as jnp
@@ -235,23 +236,22 @@ def test_missing_values_are_announced():
 
 
 @pytest.mark.parametrize(
-    ("column", "precision", "are_sure"),
+    ("column", "precision", "num_warnings", "num_hazards"),
     [
-        (1.7e9 + np.arange(4), "fp32", [True]),
-        (1.7e9 + np.arange(4) / 3, "fp32", [True]),
-        (1.7e9 + np.arange(4), "fp64", []),
-        (1.7e9 * np.arange(4) + 1, "fp32", [False]),
-        (1.7e9 * np.arange(4) + 0.5, "fp32", []),
+        (1.7e9 + np.arange(4), "fp32", 1, 1),
+        (1.7e9 + np.arange(4) / 3, "fp32", 1, 1),
+        (1.7e9 + np.arange(4), "fp64", 1, 0),
+        (1.7e9 * np.arange(4) + 1, "fp32", 1, 0),
+        (1.7e9 * np.arange(4) + 0.5, "fp32", 0, 0),
     ],
 )
-def test_numbers_that_float32_rounds_are_a_hazard(column, precision, are_sure):
-    data = diamond.dataset(
-        (pa.table({"t": column, "f": column % 1}), column % 1), batch=4
-    )
-    log = HazardLog(lambda _: None, ())
+def test_numbers_that_float32_rounds(column, precision, num_warnings, num_hazards):
+    table, log = pa.table({"t": column, "f": column % 1}), HazardLog(print, ())
+    with warnings.catch_warnings(record=True, action="always") as caught:
+        data = diamond.dataset((table, column % 1), batch=4)
     with jax.enable_x64(precision == "fp64"):
         flatten_dataset(data, precision, log)
-    assert [hazard.is_sure for hazard in log.found] == are_sure
+    assert (len(caught), len(log.found)) == (num_warnings, num_hazards)
 
 
 def test_files_keep_boolean_inputs(tmp_path):

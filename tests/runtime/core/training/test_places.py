@@ -155,9 +155,12 @@ def test_an_edited_text_is_not_split_anew_unasked(tmp_path):
     train_text(tmp_path, "steps = 1")
     (tmp_path / "b.txt").write_text("more text " * 20)
     train_text(tmp_path, "steps = 2")
-    (tmp_path / "a.txt").write_text("other text " * 20)
-    with pytest.raises(diamond.Failure, match="split anew"):
-        train_text(tmp_path, "steps = 3")
+    for name in "a.txt", "c.txt":
+        for file in tmp_path.glob("*.txt"):
+            file.unlink()
+        (tmp_path / name).write_text("a preface " + "some text " * 20)
+        with pytest.raises(diamond.Failure, match="split anew"):
+            train_text(tmp_path, "steps = 3")
     assert train_text(tmp_path, "steps = 3; allow = [new_split]") == 3
 
 
@@ -186,6 +189,7 @@ def test_a_dataset_from_python_is_not_split_anew_unasked(tmp_path):
         with pytest.raises(diamond.Failure, match="split anew"):
             train(num_rows, "steps = 2", held_out)
     assert train(12, "steps = 2; allow = [new_split]").steps == 2
+    assert train(8, "steps = 3", held_out=False).steps == 3
 
 
 def test_a_table_with_a_further_file_is_not_split_anew_unasked(tmp_path):
@@ -217,12 +221,12 @@ def test_a_table_with_a_further_file_is_not_split_anew_unasked(tmp_path):
     ],
 )
 def test_trained_weights_get_no_other_inputs_unasked(rows, reason, tmp_path):
-    def train(name, rows, steps):
+    def train(name, rows, steps, scale="standard"):
         (tmp_path / name).write_text(f"x,ward,y\n{rows * 4}")
         scheme = diamond.loads(f"""
             model mlp {{ width = 2; layers = 1 }}; train {{ steps = {steps} }}
             data table {{
-              files = "{name}"; target = y; categories = [ward]; scale = standard
+              files = "{name}"; target = y; categories = [ward]; scale = {scale}
               batch = 4; held_out = 0
             }}
         """)
@@ -232,4 +236,6 @@ def test_trained_weights_get_no_other_inputs_unasked(rows, reason, tmp_path):
     train("a.csv", first, 1)
     with pytest.raises(diamond.Failure, match=f"{reason}.*new_inputs"):
         train("b.csv", rows, 2)
+    with pytest.raises(diamond.Failure, match=r"another `scale`.*new_inputs"):
+        train("a.csv", first, 2, scale="none")
     assert train("c.csv", 2 * first, 2).steps == 2

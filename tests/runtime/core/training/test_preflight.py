@@ -18,6 +18,8 @@ from diamond.runtime.actors import launch
 from diamond.runtime.assembly import run
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.session import open_session
+from diamond.runtime.cli.command import diamondc
+from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.failures import DataError, InvalidSchemeError
 from diamond.runtime.federation.coordinator import serve
@@ -25,6 +27,7 @@ from diamond.runtime.federation.messages import protocol
 from diamond.runtime.federation.site.replicas.setup import SiteSetup
 from diamond.runtime.federation.spec import summaries
 from diamond.runtime.federation.state.record import Record
+from diamond.runtime.tools.comparison import trials
 from tests.helpers.studies import KilledError, Watcher, kill
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*(`spread`|parts of a batch)")
@@ -192,6 +195,29 @@ def test_unscaled_inputs_are_refused_unless_allowed(start, monkeypatch, tmp_path
         start(table.format(""), "", mlp)
     assert "scale" not in start(table.format("scale = standard"), "", mlp)
     assert "scale" not in start(table.format(""), "allow = [unscaled_inputs]", mlp)
+
+
+def test_any_site_may_have_the_unscaled_inputs(tmp_path):
+    for site, size in enumerate((5, 500)):
+        (tmp_path / f"{site}.csv").write_text("x,y\n" + f"{size},0\n{size},1\n" * 10)
+    table = 'table { files = "{site}.csv"; target = y; batch = 4; partition = files }'
+    notes = []
+    open_scheme_data(load(table, "", "mlp { }"), tmp_path, log=notes.append)
+    assert sum("unscaled_inputs" in note for note in notes) == 1
+
+
+def test_a_comparison_with_stored_results_is_not_refused(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    (tmp_path / "a.csv").write_text("x,y\n" + "500,0\n501,1\n" * 10)
+    scheme = load('table { files = "a.csv"; target = y; batch = 4 }', "", "mlp { }")
+    (file := tmp_path / "a.diamond").write_text(emit_scheme(scheme))
+    command = ["compare", str(file), "--seeds=1"]
+    with monkeypatch.context() as patch:
+        patch.setattr(trials, "check_hazards", lambda *_, **__: None)
+        assert run_guarded(diamondc, [*command, "--steps=2"]) == 0
+    assert run_guarded(diamondc, [*command, "--steps=2"]) == 0
+    assert "from the journal" in capsys.readouterr().err
+    assert run_guarded(diamondc, [*command, "--steps=4"]) == 1
 
 
 @pytest.mark.parametrize("start", [at_new_site, in_comparison], indirect=True)

@@ -17,11 +17,17 @@ from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.core.data.place import BatchSize, Place
 from diamond.runtime.core.training.metrics import RESTARTS_COMPARISON
-from diamond.runtime.failures import SetupError
+from diamond.runtime.failures import InvalidSchemeError, SetupError
 from diamond.runtime.federation.messages.protocol import DeclinedError
 from diamond.runtime.federation.stages.new_data import begin_epoch_at, report_new_data
 from diamond.runtime.inference.trained_run import read_run
-from tests.helpers.model_folders import write_chat_project, write_folder
+from tests.helpers.model_folders import (
+    make_tensors,
+    split_weights,
+    write_chat_model,
+    write_chat_project,
+    write_folder,
+)
 from tests.helpers.peft_folders import write_peft_folder
 from tests.helpers.studies import PATIENCE, Consortium
 
@@ -144,6 +150,20 @@ def test_a_site_with_other_adapters_is_refused(tmp_path, monkeypatch):
     write_peft_folder(tmp_path / "site1/peft", lora_alpha=1)
     group.start_sites(sites=[1])
     with pytest.raises(SetupError, match="differs from the adapters that the run"):
+        group.serve()
+
+
+def test_the_stage_with_the_head_refuses_an_untrained_end_token(tmp_path, monkeypatch):
+    text, tensors = write_chat_project(tmp_path, STAGES), make_tensors()
+    tensors["lm_head.weight"][2] = tensors["lm_head.weight"][-1] * 1.01
+    write_chat_model(tmp_path / "base", tensors=tensors)
+    group = Consortium(tmp_path, text, monkeypatch)
+    for site in "site0", "site1":
+        split_weights(shutil.copytree(tmp_path / "base", tmp_path / site / "base"))
+    split_weights(tmp_path / "base", kept="0")  # The coordinator lacks the head.
+    give_chats(group, 25)
+    group.start_sites(sites=[0])
+    with pytest.raises(InvalidSchemeError, match="untrained_end"):
         group.serve()
 
 
