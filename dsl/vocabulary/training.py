@@ -39,7 +39,7 @@ HazardKind = Literal[
     "integer_overflow",
     "training_point",
     "short_batches",
-    "unscaled_inputs",
+    "unscaled_numbers",
     "rounded_numbers",
     "cut_texts",
     "alike_classes",

@@ -11,18 +11,14 @@ Processes then exchange metadata such as counts, shapes and digests, but no exam
 
 import contextlib
 import dataclasses
-import itertools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from diamond.dsl.vocabulary.data import Arrays, Data, Digits, Table
 from diamond.dsl.vocabulary.losses import CrossEntropy, MeanSquaredError
-from diamond.dsl.vocabulary.models import Mlp
 from diamond.dsl.vocabulary.partition import Files
 from diamond.dsl.vocabulary.plugins import PluginData
 from diamond.dsl.vocabulary.policy import Policy
@@ -45,7 +41,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.dsl.vocabulary.sums import has_classes
 from diamond.runtime.assembly.sources import find_scan_format, find_source
-from diamond.runtime.base.console.hazards import as_hazard
+from diamond.runtime.assembly.unscaled import check_scale
 from diamond.runtime.base.storage.bucket_paths import is_copy
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import (
@@ -74,10 +70,6 @@ from diamond.runtime.failures import DataError
 
 if TYPE_CHECKING:
     from diamond.runtime.extensions.policy.limits import DataLimits
-
-# With a column of 120 +- 20, a default `mlp` falls from an accuracy of 0.94 to 0.73.
-MAX_UNSCALED = 100
-MAX_CHECKED_SITES = 32  # There may be thousands of clients.
 
 
 def open_scheme_data(
@@ -128,38 +120,20 @@ def open_scheme_data(
     if opener.options.partition == Files():
         _check_last_client(config, local_sites, root)
         data = _place(opener.open_sites(local_sites, gather_results), scheme, rules)
-        return _check_scale(data, scheme, log)
-    if not isinstance(config, Table) or config.key is None:
+    elif not isinstance(config, Table) or config.key is None:
         data = _place(opener.open_whole(local_sites), scheme, rules)
-        return _check_scale(data, scheme, log)
-    if config.target is None:
+    elif config.target is None:
         raise DataError(NO_TARGET)
-    with explain_missing_library("table", "pyarrow"):
-        from diamond.runtime.extensions.tables.sites.join import Parties, join_tables
-    parties = Parties(*_find_parties(scheme, rank, num_processes), gather_results)
-    return _check_scale(join_tables(config, opener.options, parties), scheme, log)
-
-
-def _check_scale(data: Dataset, scheme: Scheme, log: LogFn) -> Dataset:
-    """Returns `data`, and logs a hazard if a table's numbers would swamp an `mlp`."""
-    table = scheme.data
-    if not (isinstance(table, Table) and isinstance(scheme.model, Mlp)):
-        return data
-    # Nothing may depend on a private run's rows without noise, not even a refusal.
-    if table.scale != "none" or scheme.train.privacy:
-        return data
-    sites = data.datasets.values() if isinstance(data, SiteDataset) else [data]
-    for site in itertools.islice(
-        (x for x in sites if x.num_examples), MAX_CHECKED_SITES
-    ):
-        rows: Any = site.batch_at(0)["x"]
-        if np.median(np.abs(rows), axis=0).max(initial=0) > MAX_UNSCALED:
-            message = (
-                f"an input of the table is typically beyond {MAX_UNSCALED}, and `mlp` "
-                "hardly learns from such numbers: add `scale = standard` to `data`"
+    else:
+        with explain_missing_library("table", "pyarrow"):
+            from diamond.runtime.extensions.tables.sites.join import (
+                Parties,
+                join_tables,
             )
-            log(as_hazard("unscaled_inputs", message))
-            break
+        parties = Parties(*_find_parties(scheme, rank, num_processes), gather_results)
+        data = join_tables(config, opener.options, parties)
+    if isinstance(config, Table | Arrays):
+        check_scale(data, scheme, log)
     return data
 
 

@@ -29,6 +29,7 @@ from diamond.dsl.vocabulary.queries.roles import (
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.pretrained import has_base
+from diamond.runtime.assembly.unscaled import check_scale
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peers import fail_together, gather_results
 from diamond.runtime.base.run_storage import find_run_storage
@@ -253,6 +254,8 @@ def load_data(
         data = replace(data, flat=data.for_process(peers.rank, peers.all_gather))
     if scheme.train.privacy is None:
         flat, template = flatten_dataset(data, scheme.train.precision, note, rules)
+        if isinstance(data, UserDataset) and user_parts.model is None:
+            check_scale(flat, replace(scheme, data=None), note)
     else:
         from diamond.runtime.extensions.privacy.fingerprints import merge_digests
         from diamond.runtime.extensions.privacy.sampling import number_examples

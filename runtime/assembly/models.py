@@ -160,11 +160,15 @@ def _build_task(
     is_foreign = hasattr(model, "graph_model") or "torch" in sys.modules
     if not (is_foreign or scheme.train.pretrained):
         return BuiltTask(make_task(parts), parts)
-    from diamond.runtime.extensions.external_models import front_ends
+    from diamond.runtime.extensions.external_models import front_ends, integer_overflow
     from diamond.runtime.extensions.external_models.imported.open import start_model
 
+    is_live = front_ends.is_torch_module(model)
     parts = front_ends.convert_for_training(scheme, parts, has_own_data)
     task = start_model(make_task(parts), parts.model, scheme, options)
+    # An imported model has been compared with PyTorch already.
+    if is_live and examples.read_batch and not scheme.train.privacy:
+        integer_overflow.check_overflow(task, examples.read_batch)
     files = front_ends.collect_model_files(parts.model)
     modes = front_ends.collect_modes(parts.model)
     return BuiltTask(

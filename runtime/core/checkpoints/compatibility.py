@@ -52,6 +52,7 @@ from diamond.runtime.failures import SetupError
 # This key is not stored. Whoever compares a checkpoint that has batch statistics adds
 # it to that checkpoint's metadata, since the settings of a user's model do not tell.
 HAS_STATISTICS = "has_statistics"
+_ACCEPT_CHANGE = "accept the change with --change (`change=True` in Python)"
 
 
 def migrate_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
@@ -218,6 +219,8 @@ def check_identity(
         source = f"`{file}`{more}" if file else "the data"
         title = f"{source} has changed since this run began:"
         remedies[0] = "resume with the original data"
+        if "way_out" not in current:
+            remedies.append(_ACCEPT_CHANGE)
     elif "engine" in changed:
         if before.get("engine") == "server":
             remedies[0] += " and `diamondc launch --engine actors`"
@@ -225,7 +228,7 @@ def check_identity(
         if needs_resize and len(changed) > 1:
             remedies.append("accept the changes with --change --resize")
         else:
-            remedies.append("accept the change with --change (`change=True` in Python)")
+            remedies.append(_ACCEPT_CHANGE)
         caveats = [f"with --change, note that {caveat}"] if caveat else []
     if needs_resize and len(changed) == 1:
         remedies.append("accept the new replica count with --resize")

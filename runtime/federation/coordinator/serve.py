@@ -359,6 +359,8 @@ def _serve(
             advice = "each repeats its `diamondc join`, to answer `diamondc sample`"
         elif record.result is not None:
             advice = "only the model is left to hand over"
+            if options.may_change:
+                advice += ": to train on newer data, raise `train.steps`"
         elif record.saved and spec:
             advice = f"{min_sites} of them resume after a minute's wait for the others"
             if min_sites == num_sites:

@@ -69,8 +69,8 @@ from diamond.runtime.core.data.sites.partition import partition_dataset, to_rows
 from diamond.runtime.failures import DataError
 
 NUM_HASHED_EXAMPLES = 64
-# Rounding blurs a column once its error is this share of the column's range.
-MAX_ROUNDING = 0.001
+# Rounding blurs a column once its error is this share of the interquartile range.
+MAX_ROUNDING = 0.002
 
 
 def dataset(
@@ -88,7 +88,8 @@ def dataset(
     """Creates a dataset for a run from arrays, a dataset, a loader or a function.
 
     The loss receives batches with the structure and the types of `source`. Only 64-bit
-    numbers are narrowed to 32 bits, unless the scheme's precision is fp64.
+    numbers are narrowed to 32 bits, unless the scheme's precision is fp64. Integers
+    beyond 32 bits also need `jax_enable_x64` before this call.
 
     A data frame that you pass alone becomes a dict of its columns. One inside a tuple
     or a dict, as in `(frame, labels)`, becomes a matrix, and later frames are matched
@@ -450,10 +451,10 @@ def _check_rounding(arrays: Mapping[str, Any]) -> list[str]:
         # Each column is judged separately, since the matrix may come from a data frame.
         with np.errstate(all="ignore"):
             errors = np.abs(array - array.astype(np.float32)).max(axis=0)
-            spreads = np.ptp(array, axis=0)
+            # Quartiles are not misled by a 0 that stands for a missing time.
+            spreads = np.subtract(*np.percentile(array, [75, 25], axis=0))
         is_blurred = ((errors > MAX_ROUNDING * spreads) & (spreads > 0)).any()
-        is_whole = (array == np.round(array)).all(axis=0)
-        if is_blurred or (is_whole & (errors > 0)).any():
+        if is_blurred or (errors >= 1).any():
             warn_user(
                 f"`{name}` has large numbers, such as times or ids, that float32 "
                 "rounds: subtract an offset or scale them, unless the run is in fp64"

@@ -156,8 +156,8 @@ def refuse_new_inputs(scheme: Scheme, reason: str) -> None:
     if "new_inputs" not in scheme.train.allow:
         raise SetupError(
             f"the trained weights do not fit the changed data, since {reason}: train "
-            "in a new directory, or have them learn anew with `allow = [new_inputs]` "
-            "in `train`"
+            "in a new directory; if there are as many classes and categories as "
+            "before, `allow = [new_inputs]` in `train` has the weights learn anew"
         )
 
 

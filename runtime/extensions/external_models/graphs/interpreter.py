@@ -35,7 +35,6 @@ from diamond.runtime.extensions.external_models.graphs.operators.table import (
     find_row,
     list_arguments,
 )
-from diamond.runtime.extensions.external_models.graphs.overflow import OverflowCheck
 
 # A graph file is not trusted, so an operator's result is limited to this many elements
 # for the batch of all devices, and to `MAX_RANK` dims.
@@ -115,6 +114,8 @@ def run_graph(
             frame.run(index, node)
         except Exception as error:  # A stored graph may pass anything to any row.
             place = node.place or f"at node {index} of the graph"
+            if isinstance(error, OverflowError):
+                place += ", since `int64` has 32 bits unless `precision = fp64`"
             raise ValueError(f"`{node.op}` fails {place}: {error}") from error
     updates = {}
     for name, ref in graph.updates.items():
@@ -161,7 +162,6 @@ class _Frame:
         }
         self.has_bf16 = bool(self._learned)
         self.pooled: set[Ref] = set()
-        self._overflows = OverflowCheck()
 
     def add_learned(self, refs: Iterable[Ref]) -> None:
         """Declares that inputs were computed from weights of the tensors' type."""
@@ -220,7 +220,6 @@ class _Frame:
             shape = (abs(leaf),) if isinstance(leaf, int) else jnp.shape(leaf)
             if math.prod(shape) > MAX_VALUES or len(shape) > MAX_RANK:
                 raise ValueError(f"a result of shape {shape} is too large")
-        self._overflows.follow(ref, node, result)
         self._values["node"].append(result)
 
     def _call(self, row: Any, node: Node, args: dict[str, Any], dtype: Any) -> Any:

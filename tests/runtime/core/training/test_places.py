@@ -210,6 +210,8 @@ def test_a_table_with_a_further_file_is_not_split_anew_unasked(tmp_path):
     with pytest.raises(diamond.Failure, match=r"split anew.*allow = \[new_split\]"):
         train(21, "steps = 2")
     assert train(21, "steps = 2; allow = [new_split]").steps == 2
+    (tmp_path / "20.csv").write_text((tmp_path / "20.csv").read_text() + "3,1\n")
+    assert train(21, "steps = 3; allow = [new_split]").steps == 3
 
 
 @pytest.mark.parametrize(

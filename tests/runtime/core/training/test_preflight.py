@@ -182,7 +182,7 @@ def in_comparison(scheme, root, watcher):
 
 
 @pytest.mark.parametrize("start", [on_mesh, on_actors], indirect=True)
-def test_unscaled_inputs_are_refused_unless_allowed(start, monkeypatch, tmp_path):
+def test_unscaled_numbers_are_refused_unless_allowed(start, monkeypatch, tmp_path):
     for module in run, launch:
         monkeypatch.setattr(module, "open_run", open_run)
         monkeypatch.setattr(module, "check_new_codecs", lambda *_: kill())
@@ -190,20 +190,36 @@ def test_unscaled_inputs_are_refused_unless_allowed(start, monkeypatch, tmp_path
     (tmp_path / "a.csv").write_text(f"x,y\n{rows}")
     table, mlp = 'table {{ files = "a.csv"; target = y; batch = 4; {} }}', "mlp { }"
     with pytest.raises(
-        InvalidSchemeError, match=r"`scale = standard`.*unscaled_inputs"
+        InvalidSchemeError, match=r"`x`: add `scale = standard`.*unscaled_numbers"
     ):
         start(table.format(""), "", mlp)
     assert "scale" not in start(table.format("scale = standard"), "", mlp)
-    assert "scale" not in start(table.format(""), "allow = [unscaled_inputs]", mlp)
+    assert "scale" not in start(table.format(""), "allow = [unscaled_numbers]", mlp)
 
 
-def test_any_site_may_have_the_unscaled_inputs(tmp_path):
+def test_any_site_may_have_the_unscaled_numbers(tmp_path):
     for site, size in enumerate((5, 500)):
         (tmp_path / f"{site}.csv").write_text("x,y\n" + f"{size},0\n{size},1\n" * 10)
     table = 'table { files = "{site}.csv"; target = y; batch = 4; partition = files }'
     notes = []
     open_scheme_data(load(table, "", "mlp { }"), tmp_path, log=notes.append)
-    assert sum("unscaled_inputs" in note for note in notes) == 1
+    assert sum("unscaled_numbers" in note for note in notes) == 1
+
+
+@pytest.mark.parametrize(
+    ("x", "y", "problem"),
+    [
+        ([0] * 19 + [8000], 1, "as large as an input"),
+        (range(20), 3e5, "targets beyond"),
+        (range(20), 300, ""),
+    ],
+)
+def test_unscaled_numbers_from_python(x, y, problem, tmp_path):
+    arrays = np.array(x, np.float32)[:, None], np.full(20, y, np.float32)
+    scheme = diamond.loads("model mlp { }; train { loss = mean_squared_error }")
+    data = diamond.dataset(arrays, batch=20)
+    hazards = open_session(scheme, tmp_path, user_data=data).hazards
+    assert [problem in hazard.message for hazard in hazards] == [True] * bool(problem)
 
 
 def test_a_comparison_with_stored_results_is_not_refused(tmp_path, monkeypatch, capsys):
