@@ -181,6 +181,7 @@ class Settings:
             blocks.append(f"mesh {{ {'; '.join(axes)} }}")
         clauses = {
             "keep = best": self.keeps_best,
+            "allow = [new_split]": self.file != FILES[0],
             f'pretrained = "{BASE_NAME}"; adapt = lora(rank = 2)': self.is_adapted,
             "privacy = private(epsilon = 8, delta = 1e-4, clip = 1)": self.is_private,
         }

@@ -13,7 +13,7 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.state import State
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.dsl.vocabulary.queries.roles import has_private_files
+from diamond.dsl.vocabulary.queries.roles import has_noisy_metrics, has_private_files
 from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.processes.frozen_check import (
     describe_damage,
@@ -204,6 +204,8 @@ class SiteStore:
         if not find_regime(scheme.model).has_gradients or is_untrained(
             self.checkpoints
         ):
+            return
+        if has_noisy_metrics(scheme):  # The budget refuses that, whatever is allowed.
             return
         if moves_split(scheme, scheme, has_other_contents=True):
             refuse_new_split(scheme)
