@@ -9,8 +9,6 @@ All names are imported lazily. The command line depends on this: it must be read
 handle Ctrl-C before any slow import begins.
 """
 
-from diamond import deprecated as _deprecated
-
 # Type checkers recognize this name. Importing it from `typing` would take longer than
 # running the rest of this file.
 TYPE_CHECKING = False
@@ -117,7 +115,6 @@ _STAR_NAMES = """
     SlowMo StaleSynchronous Synchronous Table Tensor Ternary Text TileTopK TopK
     TopKAccuracy Train Transformer Zero
 """
-_deprecated.install_importer()
 
 
 def _load_terms() -> "dict[str, type]":
@@ -142,7 +139,7 @@ def __getattr__(name: str) -> "Any":
 
     if name == "__version__":
         return importlib.import_module("importlib.metadata").version("diamondc")
-    if name == "exchange" or name in _deprecated.LAYERS:
+    if name in ("exchange", "runtime"):
         return importlib.import_module(f"diamond.{name}")
     if name == "__all__":
         return _STAR_NAMES.split()

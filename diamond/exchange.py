@@ -6,8 +6,6 @@ training loop without writing a scheme. Their `update` functions use collectives
 named mesh axis, so they must run inside `shard_map`.
 """
 
-from diamond import deprecated as _deprecated
-from diamond.dsl.deprecated import import_moved as _import_moved
 from diamond.runtime.base.system.libraries import (
     explain_library_errors as _explain_library_errors,
 )
@@ -30,7 +28,3 @@ from diamond.compiler.transformation.state import ExchangeState as ExchangeState
 from diamond.compiler.transformation.transform import (
     TransformationWithView as TransformationWithView,
 )
-
-
-def __getattr__(name: str) -> object:
-    return _import_moved(_deprecated.MOVED, __name__, name)

@@ -11,7 +11,6 @@ import graphlib
 from collections.abc import Sequence
 from dataclasses import replace
 
-from diamond.dsl.deprecated import rename_argument
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_key
 from diamond.dsl.vocabulary.queries.roles import may_share_axis
@@ -125,10 +124,9 @@ def _merge_statements(
 
     A new statement goes before the child's next one that replaces another, or last.
     """
-    owner = (child.label or child.word).text
 
     def get_key(statement: tree.Statement) -> str:
-        return shorten_path(rename_argument(owner, format_key(statement)))
+        return shorten_path(format_key(statement))
 
     places = [[node] for node in base]
     # A strategy is replaced by axis, and not by its name.

@@ -9,7 +9,6 @@ never report errors. A `Field` is the declaration of a setting or argument.
 from collections.abc import Sequence
 
 from diamond.dsl.check.presets import load_preset
-from diamond.dsl.deprecated import rename_argument
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import build_node
@@ -118,15 +117,8 @@ def find_written_argument(
     # An optax argument may be written under its alias, e.g. `lr` for `learning_rate`.
     signature = find_signature(callee.text)
     parameter = signature.find_parameter(name) if signature else None
-    spellings = (
-        {parameter.name, parameter.alias}
-        if parameter
-        else {rename_argument(callee.text, name)}
-    )
-    for argument in arguments:
-        if rename_argument(callee.text, argument.name.text) in spellings:
-            return argument
-    return None
+    spellings = {parameter.name, parameter.alias} if parameter else {name}
+    return next((x for x in arguments if x.name.text in spellings), None)
 
 
 def find_setting_field(block: tree.Block, name: str) -> Field | None:

@@ -22,7 +22,6 @@ from dataclasses import replace
 from typing import NoReturn, cast
 
 from diamond.dsl.check.messages import describe_value
-from diamond.dsl.deprecated import rename_argument
 from diamond.dsl.diagnostics.diagnostic import Diagnostic, SchemeError
 from diamond.dsl.diagnostics.source import Span
 from diamond.dsl.diagnostics.wording import did_you_mean, find_nearest, join_words
@@ -434,9 +433,7 @@ def _set_in_value(
     existing = find_written_argument(old, name.text)
     current = existing.value if existing else build_default_node(field, name)
     value = _set_in_value(file, current, rest, new, argument_family)
-    # A deprecated name has to reach the checker, which warns of it.
-    is_deprecated = rename_argument(callee.text, name.text) != name.text
-    key = existing.name if existing and not is_deprecated else name
+    key = existing.name if existing else name
     argument = tree.Setting(key, value, name.span)
     return tree.Call(callee, _replace_node(arguments, existing, argument), old.span)
 

@@ -13,9 +13,7 @@ import signal
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Protocol
 
-from diamond.dsl.deprecated import import_moved
 from diamond.dsl.diagnostics.wording import format_bytes, format_count
-from diamond.runtime.deprecated import MOVED
 
 if TYPE_CHECKING:
     from diamond.compiler.plan import Plan
@@ -312,10 +310,6 @@ def as_data_error(
     except errors as error:
         suffix = f"; {hint}" if hint else ""
         raise DataError(f"{message}: {format_reason(error)}{suffix}") from error
-
-
-def __getattr__(name: str) -> object:
-    return import_moved(MOVED, __name__, name)
 
 
 @contextlib.contextmanager

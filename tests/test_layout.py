@@ -18,17 +18,17 @@ ORDER = ("grammar", "dsl", "compiler", "runtime")
 # The entries of each folder, from the ground up: one may import only those before it.
 LAYERS = {
     "dsl": """
-        records signatures deprecated diagnostics foreign vocabulary needs support_table
+        records signatures diagnostics foreign vocabulary needs support_table
         support stand_ins syntax
         legality check emit plugins cite override_paths overrides domains
         merge source_map bases fixes load holes
     """,
     "compiler": """
-        backend deprecated plan exchange parallelism optimizers transformation
+        backend plan exchange parallelism optimizers transformation
         step step/offload passes cost program actors
     """,
     "runtime": """
-        deprecated upgrade failures base/system base/storage base/console gpus devices
+        upgrade failures base/system base/storage base/console gpus devices
             base/targets base/processes base/run_storage base/weights base/supervisor
         core/data core/models core/reference core/tasks core/checkpoints core/training
         extensions/buckets extensions/external_models extensions/tables

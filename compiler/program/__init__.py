@@ -15,10 +15,3 @@ Five folders inspect a program. `estimation/` predicts its operations and memory
 prints the traced step for people, and `certificate/` checks the predicted traffic
 against what XLA has compiled.
 """
-
-
-def __getattr__(name: str) -> object:
-    from diamond.compiler.deprecated import MOVED
-    from diamond.dsl.deprecated import import_moved
-
-    return import_moved(MOVED, __name__, name)

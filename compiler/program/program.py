@@ -26,14 +26,9 @@ from diamond.compiler.backend.compat import (
     use_fp32_products,
 )
 from diamond.compiler.cost.machine import find_transport, look_up_slowest
-from diamond.compiler.deprecated import Stacking, accept_old_keys
 from diamond.compiler.parallelism.ensemble import find_member_axis, locate_model
 from diamond.compiler.parallelism.model_axes import find_model_axes
 from diamond.compiler.parallelism.sequence import make_zigzag_order
-from diamond.compiler.parallelism.stages.stacked_blocks import (
-    BLOCKS,
-    order_stacked_blocks,
-)
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.cohort import COHORT
 from diamond.compiler.plan.exchanges import Course
@@ -71,10 +66,9 @@ from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import SQUARED_NORM, Params, Task
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.diagnostics.wording import format_count
-from diamond.dsl.vocabulary import Pipeline, Scheme
+from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.evaluation import REPLICA_DISTANCE
 from diamond.dsl.vocabulary.queries.regime import find_regime
-from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 
 # Two asynchronously dispatched steps keep a device busy. Many more can deadlock XLA's
 # CPU backend: collectives block in a pool with one thread per device, later steps may
@@ -293,14 +287,7 @@ class Program:
         params = copy_shared(widen_frozen(self.plan, self._read_model(state, member)))
         has_members = find_member_axis(self.plan.axes) is not None and member is None
         export = jax.vmap(self.task.export) if has_members else self.task.export
-        exported = put_on_user_mesh(export(params), self.mesh)
-        stackings = {}
-        for _, pipeline in iter_active_strategies(self.scheme, Pipeline):
-            rows = order_stacked_blocks(self.task.stage_blocks, pipeline.chunks)
-            order = tuple(block for block in rows if block is not None)
-            if self.task.block_use.path == BLOCKS:  # Old keys exist only for these.
-                stackings[BLOCKS] = Stacking(order, dim=int(has_members))
-        return accept_old_keys(exported, stackings)
+        return put_on_user_mesh(export(params), self.mesh)
 
     def _read_model(self, state: State, member: int | None) -> Params:
         ensemble = find_member_axis(self.plan.axes)

@@ -85,7 +85,7 @@ def check_file(
         >>> scheme.mesh, spans["mesh", "host"]
         ((Axis(name='host', size=2),), Span(start=14, stop=15))
     """
-    ctx = Context()
+    ctx = Context(is_stored=is_stored)
     name = file.name.text if file.name else PurePath(source.name).stem
     scheme: Scheme | None = None  # Stays None if the first pass hits the error limit.
     with contextlib.suppress(ErrorLimitError):

@@ -150,6 +150,7 @@ class Context:
         depth: Current nesting depth of constants and optax calls.
         current_constant: The constant that is being expanded, if any.
         holes: Each use of an `auto` so far.
+        is_stored: Whether a run has stored the text; see `load.load_stored`.
     """
 
     constants: dict[str, tree.Let] = field(default_factory=dict)
@@ -161,6 +162,7 @@ class Context:
     depth: int = 0
     current_constant: tree.Let | None = None
     holes: list[Hole] = field(default_factory=list)
+    is_stored: bool = False
     _ranks: dict[str, int] = field(default_factory=dict, init=False)
 
     def is_constant(self, name: str) -> bool:

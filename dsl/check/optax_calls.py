@@ -18,7 +18,6 @@ from diamond.dsl.check.messages import (
 )
 from diamond.dsl.check.scalars import Scalar, read_scalar
 from diamond.dsl.check.suggestions import suggest_without_quotes
-from diamond.dsl.deprecated import was_optax_value
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.base.constraints import ArgumentSpec
 from diamond.dsl.vocabulary.base.units import UNITS
@@ -110,12 +109,8 @@ def _read_parameter(
     if parameter.kind == "schedule" and not isinstance(node, tree.Number):
         return read_optax_call(node, target, ctx, SCHEDULES)
     field = parameter.field
-    # No release has accepted a length outside its range in a unit other than steps.
-    if (
-        isinstance(node, tree.Number)
-        and node.unit in (None, *UNITS["steps"])
-        and was_optax_value(target.owner, parameter.name, node.value)
-    ):
-        # If it is outside its range, a legality rule warns of it.
+    # A range is a judgment like a legality rule, and so must not lock a stored run.
+    is_plain = isinstance(node, tree.Number) and node.unit in (None, *UNITS["steps"])
+    if ctx.is_stored and is_plain:
         field = dataclasses.replace(field, spec=ArgumentSpec(unit=field.spec.unit))
     return read_scalar(node, field, target, ctx)

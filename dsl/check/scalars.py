@@ -14,7 +14,6 @@ from typing import Any
 from diamond.dsl.check.context import Context, Invalid, Target
 from diamond.dsl.check.messages import report_early_use, report_type_mismatch
 from diamond.dsl.check.suggestions import suggest_clause, suggest_without_quotes
-from diamond.dsl.deprecated import was_term_value
 from diamond.dsl.diagnostics.wording import did_you_mean
 from diamond.dsl.syntax import tree
 from diamond.dsl.syntax.printer import format_node
@@ -89,8 +88,7 @@ def _read_number(
     # These lengths cannot be converted to steps until the data is open.
     if quantity in _DATA_LENGTHS:
         value = _DATA_LENGTHS[quantity](value)
-    error = check_value(value, field, str(target))
-    if error and not was_term_value(target.owner, field.name, value):
+    if error := check_value(value, field, str(target)):
         return ctx.add(error, node.span)
     return float(value) if float in field.scalar_types else value
 

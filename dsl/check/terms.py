@@ -27,7 +27,6 @@ from diamond.dsl.check.messages import (
 from diamond.dsl.check.optax_calls import read_optax_call
 from diamond.dsl.check.scalars import read_price, read_scalar, report_not_a_list
 from diamond.dsl.check.suggestions import suggest_without_quotes
-from diamond.dsl.deprecated import rename_argument
 from diamond.dsl.diagnostics.wording import find_nearest, join_words
 from diamond.dsl.syntax import tree
 from diamond.dsl.vocabulary.base import units
@@ -192,17 +191,6 @@ def read_term(
     return INVALID if INVALID in values.values() else entry.term(**values)
 
 
-def _update_name(name: tree.Name, owner: Owner, ctx: Context) -> tree.Name:
-    """Returns today's name of an argument, and warns if it was written otherwise."""
-    new = rename_argument(owner.name, name.text)
-    if new != name.text:
-        message = f"`{name.text}` of `{owner.name}` is deprecated"
-        ctx.report(
-            "D180", message, name.span, help=f"write `{new}`", severity="warning"
-        )
-    return dataclasses.replace(name, text=new)
-
-
 def read_arguments(
     arguments: Sequence[tree.Setting],
     fields: Sequence[Field],
@@ -221,7 +209,7 @@ def read_arguments(
     seen_names: dict[str, tree.Name] = {}
     misspelled_fields = set()
     for argument in arguments:
-        name = _update_name(argument.name, owner, ctx)
+        name = argument.name
         if name.text not in field_names:
             report_unknown_argument(argument, field_names, owner, ctx)
             misspelled_fields.add(find_nearest(name.text, field_names))

@@ -2,19 +2,17 @@
 
 A *term* is a configured algorithm in a scheme, such as `local(every = 8, delay = 2)`.
 The range of each argument is validated separately. These rules cover constraints that
-involve several arguments or the algorithm's semantics, and deprecated values.
+involve several arguments or the algorithm's semantics.
 """
 
 from collections.abc import Iterator
 
 from diamond.dsl.legality.finding import Finding, SchemePath, suggest_multiple
 from diamond.dsl.legality.timeline import iter_phases
-from diamond.dsl.vocabulary.base.arguments import Term, list_fields
-from diamond.dsl.vocabulary.base.check_value import check_value, deprecate_value
 from diamond.dsl.vocabulary.centralization import AllReduce, Gossip
 from diamond.dsl.vocabulary.compression import Gradiveq, OneBit
 from diamond.dsl.vocabulary.consistency import Local
-from diamond.dsl.vocabulary.phases import Scheduled
+from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.traits import (
     STREAMING_ARGUMENTS,
     find_streaming_argument,
@@ -24,6 +22,8 @@ from diamond.dsl.vocabulary.scheme import Scheme
 
 # Each round in flight takes a copy of the parameters.
 MAX_QUEUED_ROUNDS = 16
+# This is no range of the argument, since a stored model must load with any.
+MAX_EXPANSION = 1000
 
 
 def check_arguments(scheme: Scheme) -> Iterator[Finding]:
@@ -172,28 +172,13 @@ def compute_max_delay(local: Local) -> int:
     return MAX_QUEUED_ROUNDS * interval if local.progress == "keep" else interval - 1
 
 
-def check_deprecated_values(scheme: Scheme) -> Iterator[Finding]:
-    """Warns of values outside their ranges that load because a release took them.
-
-    `dsl/deprecated.py` says which values these are. Those of optax's arguments are
-    reported by `check_call`.
-    """
-    yield from _check_ranges(scheme.model, ("model",))
-    yield from _check_ranges(scheme.distill, ("distill",))
-    for replicas in scheme.replicas:
-        yield from _check_ranges(replicas, ("replicas", replicas.axis))
-
-
-def _check_ranges(term: object, path: SchemePath) -> Iterator[Finding]:
-    if isinstance(term, Scheduled):
-        for index, (phase, _) in enumerate(term.phases):
-            yield from _check_ranges(phase, (*path, str(index)))
-    if not isinstance(term, Term):
-        return
-    for field in list_fields(type(term)):
-        value, place = getattr(term, field.name), (*path, field.name)
-        subject = f"`{field.name}` of `{type(term).__name__.lower()}`"
-        if not isinstance(value, int | float):
-            yield from _check_ranges(value, place)
-        elif error := check_value(value, field, subject):
-            yield Finding.at(place, deprecate_value(error))
+def check_expansion(scheme: Scheme) -> Iterator[Finding]:
+    """Refuses an `expansion` that is probably meant as a width."""
+    model = scheme.model
+    if isinstance(model, Transformer) and model.expansion > MAX_EXPANSION:
+        yield Finding(
+            "D028",
+            f"`expansion` of `transformer` must be at most {MAX_EXPANSION:,}",
+            ("model", "expansion"),
+            help="it is a multiple of `width`, and not the hidden width itself",
+        )

@@ -89,7 +89,7 @@ GENERAL_RULES: tuple[Rule, ...] = (
     mesh.check_open_terms,
     training.check_empty_scheme,
     training.check_optimizer_call,
-    arguments.check_deprecated_values,
+    arguments.check_expansion,
     training.check_schedule_lengths,
     training.check_schedule_warmups,
     training.check_token_lengths,

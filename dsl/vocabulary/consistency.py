@@ -11,7 +11,6 @@ The algorithms are implemented in `compiler/exchange/`.
 
 from typing import Any
 
-from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.optax.call import Call
@@ -182,7 +181,6 @@ class Pipelined(Consistency):
     )
 
 
-@accept_old_arguments
 @record
 class Delays(Term):
     """A seeded distribution of simulated delays, clipped at the rule's bound."""

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
-from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, Unlisted, arg
 from diamond.dsl.vocabulary.cohort import Among, Order, Within
@@ -114,7 +113,6 @@ def find_unweighted_step(weights: Sequence[float | Scheduled[float]]) -> int | N
     return next((x.start for x in join_phases(weights) if not any(x.value)), None)
 
 
-@accept_old_arguments
 @record
 class Text(Term):
     """A corpus for next-token prediction: plain text, records of text, or tokens.

@@ -187,7 +187,7 @@ class Transformer(Term):
         "hidden width of the feed-forward block, in multiples of `width`",
         default=4.0,
         minimum=0.0,
-        maximum=1e3,
+        maximum=1e9,
     )
     positions: str = arg(
         "position encoding", default="rope", choices=("rope", "learned")

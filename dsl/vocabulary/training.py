@@ -8,7 +8,6 @@ compared and printed without importing optax.
 
 from typing import Any, Literal, get_args
 
-from diamond.dsl.deprecated import accept_old_arguments
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.evaluation import Best, Ema, Patience
@@ -80,7 +79,6 @@ class Group(Term):
     anew: bool = arg("whether they start without `pretrained`", default=False)
 
 
-@accept_old_arguments
 @record
 class Train(Term):
     """Training hyperparameters, and settings for evaluation and checkpointing.

@@ -12,7 +12,6 @@ from collections.abc import Collection
 from pathlib import Path
 
 from diamond.dsl.diagnostics.diagnostic import SchemeError
-from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.hardware import find_accelerator
@@ -20,6 +19,7 @@ from diamond.dsl.vocabulary.queries.site_hardware import list_devices
 from diamond.runtime.base.storage.sites import peek_at_record
 from diamond.runtime.base.system.libraries import find_version
 from diamond.runtime.base.system.origin import find_pinned_url
+from diamond.runtime.upgrade.former_words import load_former
 
 PROGRAM = "diamondc"
 _COMMON_EXTRAS = ("data", "sites")
@@ -105,5 +105,5 @@ def _choose_extras(run_dir: Path, site: int) -> list[str]:
 def _read_scheme(run_dir: Path) -> Scheme:
     """Returns the served scheme, or an empty one if it needs a plugin to be read."""
     with contextlib.suppress(KeyError, TypeError, SchemeError):
-        return load_stored(peek_at_record(run_dir)["scheme"])
-    return load_stored("")
+        return load_former(peek_at_record(run_dir)["scheme"])
+    return load_former("")

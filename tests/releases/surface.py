@@ -22,7 +22,6 @@ from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.devices import keep_memory
 
-# For these subjects it is a new fact that breaks a program.
 REQUIRED = " requires"
 
 
@@ -147,25 +146,3 @@ def format_surface(surface):
         " | ".join([subject, *facts]) for subject, facts in sorted(surface.items())
     )
     return "".join(f"{line}\n" for line in lines)
-
-
-def parse_surface(text):
-    rows = (line.split(" | ") for line in text.splitlines())
-    return {subject: facts for subject, *facts in rows}
-
-
-def find_breaks(before, now):
-    """Returns what would break a program that was written against `before`."""
-    breaks = []
-    for subject, facts in before.items():
-        if subject not in now:
-            breaks.append(f"{subject} is gone")
-        elif subject.endswith(REQUIRED):
-            breaks += [
-                f"{subject} {fact} now" for fact in now[subject] if fact not in facts
-            ]
-        else:
-            # A keyword-only argument may gain a position.
-            kept = {*now[subject], *(fact.partition(":")[2] for fact in now[subject])}
-            breaks += [f"{subject} has no {fact}" for fact in facts if fact not in kept]
-    return breaks

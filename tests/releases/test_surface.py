@@ -1,7 +1,6 @@
-"""The public surface only grows.
+"""The public surface is as its snapshots have it, so a change shows in the diff.
 
-After an addition, run with `--update-golden`. A removal or a reordering fails even
-then: keep the old form in the layer's `deprecated.py`.
+Run with `--update-golden` after one. What is removed needs an upgrade step.
 """
 
 import json
@@ -45,9 +44,8 @@ replicas over site { consistency = local(every = auto) }
 @pytest.fixture
 def hold(golden):
     def hold_snapshot(name, pairs):
-        path, now = SNAPSHOTS / f"{name}.txt", surface.merge_facts(pairs)
-        assert not surface.find_breaks(surface.parse_surface(path.read_text()), now)
-        golden(path, surface.format_surface(now))
+        text = surface.format_surface(surface.merge_facts(pairs))
+        golden(SNAPSHOTS / f"{name}.txt", text)
 
     return hold_snapshot
 
@@ -146,19 +144,3 @@ def test_json_keys_of_features(hold, call_json, copy_release, copy_trials, tmp_p
         "json_of_features",
         (pair for item in outputs.items() for pair in surface.list_keys(*item)),
     )
-
-
-@pytest.mark.parametrize(
-    ("now", "breaks"),
-    [
-        ({"f()": ["0:a", "1:b", "2:c", "d"], "g()": []}, []),
-        ({"f()": ["0:b", "1:a", "c"]}, ["f() has no 0:a", "f() has no 1:b"]),
-        ({"f()": ["0:a", "1:b"]}, ["f() has no c"]),
-        ({"f requires": ["a", "b"]}, ["f requires b now"]),
-        ({"f requires": []}, []),
-    ],
-)
-def test_what_counts_as_a_break(now, breaks):
-    before = {"f()": ["0:a", "1:b", "c"], "f requires": ["a"]}
-    assert surface.find_breaks(before, before | now) == breaks
-    assert surface.find_breaks(before, {}) == ["f() is gone", "f requires is gone"]

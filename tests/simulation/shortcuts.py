@@ -47,7 +47,6 @@ from diamond.runtime.core.checkpoints import CheckpointStore, leaves, manifest
 from diamond.runtime.core.checkpoints.identity import describe_run
 from diamond.runtime.core.checkpoints.resize import find_per_replica_names
 from diamond.runtime.core.tasks.user_code.digests import add_probes
-from diamond.runtime.deprecated import update_stored_term
 from diamond.runtime.federation.coordinator import roster
 from diamond.runtime.federation.disclosure import statement
 from diamond.runtime.federation.network import (
@@ -67,6 +66,7 @@ from diamond.runtime.federation.stages.capacity import check_room
 from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.spec import PipelineSpec
 from diamond.runtime.federation.state import record
+from diamond.runtime.upgrade.former_words import update_words
 
 MAX_CACHED = 4096  # Some keys have random names, and would fill the memory.
 
@@ -122,7 +122,7 @@ CACHED = {
     statement.describe_run: lambda scheme, site, *_, **__: (scheme, site),
     cut_model: lambda hosted, *_: (hosted.scheme.mesh, hosted.scheme.train.adapt),
     parse_step_name: str,
-    update_stored_term: _by_value,
+    update_words: _by_value,
     HostedPipeline.join_stages: lambda hosted: id(hosted.scheme),
     trace_init: _by_value,
     find_due_exchanges: _by_identity,

@@ -8,7 +8,6 @@ Clauses can change during a run, so checks iterate over *stretches*: step ranges
 which the relevant clauses are constant.
 """
 
-import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
@@ -141,8 +140,7 @@ def check_outer_gain(scheme: Scheme) -> Iterator[Finding]:
                 Local(outer=Nesterov() | SlowMo() | Bmuf() as outer),
             ) if size > 3:
                 momentum = 1 - 1 / size if outer.momentum is None else outer.momentum
-                # A momentum of 1 is deprecated, but still loads.
-                gain = round(outer.lr / (1 - momentum), 6) if momentum < 1 else math.inf
+                gain = round(outer.lr / (1 - momentum), 6)
                 if gain > MAX_RING_GAIN:
                     yield Finding(
                         "D220",

@@ -12,7 +12,6 @@ from collections.abc import Iterable
 from dataclasses import MISSING
 from typing import Any
 
-from diamond.dsl.deprecated import was_term_value
 from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.constraints import ArgumentSpec, find_violation
 from diamond.dsl.vocabulary.base.type_hints import (
@@ -123,9 +122,7 @@ class Term:
             subject = f"`{field.name}` of `{type(self).__name__}`"
             if not matches_hint(value, field.hint):
                 raise TypeError(f"{subject} must be {_explain_type(value, field)}")
-            violation = find_violation(value, field.spec)
-            word = type(self).__name__.lower()
-            if violation and not was_term_value(word, field.name, value):
+            if violation := find_violation(value, field.spec):
                 raise ValueError(f"{subject} {violation}")
 
 

@@ -88,16 +88,6 @@ def check_value(
     return Diagnostic("D029", f"{subject} {reason}", expected=expected, help=suggestion)
 
 
-def deprecate_value(error: Diagnostic) -> Diagnostic:
-    """Turns an error of `check_value` into the warning for a value that still loads."""
-    return Diagnostic(
-        "D181",
-        error.message.replace(" must be ", " should be ", 1),
-        help=f"values outside the range are deprecated: use {error.expected}",
-        severity="warning",
-    )
-
-
 def describe_expected(field: Field) -> str:
     """Describes the valid values of an argument, for the `expected` line.
 

@@ -8,7 +8,6 @@ give the same messages. The diagnostics have no spans: callers attach the locati
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from diamond.dsl.deprecated import was_optax_value
 from diamond.dsl.diagnostics.diagnostic import Diagnostic
 from diamond.dsl.diagnostics.wording import (
     did_you_mean,
@@ -18,7 +17,6 @@ from diamond.dsl.diagnostics.wording import (
 )
 from diamond.dsl.vocabulary.base.check_value import (
     check_value,
-    deprecate_value,
     describe_expected,
 )
 from diamond.dsl.vocabulary.base.type_hints import matches_hint
@@ -80,9 +78,6 @@ def check_call(
             errors = check_call(value, argument_subject, SCHEDULES)
             yield from (((name, *path), error) for path, error in errors)
         elif error := _check_scalar(value, parameter, argument_subject):
-            is_out_of_range = error.code == "D028"
-            if is_out_of_range and was_optax_value(call.name, parameter.name, value):
-                error = deprecate_value(error)
             yield (name,), error
 
 

@@ -30,17 +30,11 @@ def cite(file: str, overrides: tuple[str, ...], output_format: str) -> None:
     """
     # Deferred because `diamondc --help` imports every subcommand's module.
     from diamond.dsl.cite import collect_citations
-    from diamond.runtime.deprecated import split_citation
 
     scheme, _ = load_scheme(file, overrides)
     entries = collect_citations(scheme)
     if output_format == "json":
-        print_json(
-            [
-                {"key": key, "bibtex": entry, **split_citation(entry)}
-                for key, entry in entries.items()
-            ]
-        )
+        print_json([{"key": key, "bibtex": entry} for key, entry in entries.items()])
     elif entries:
         click.echo("\n\n".join(entries.values()))
     else:

@@ -49,7 +49,6 @@ def replay(run: Path, engine: str) -> None:
     if the reference engine disagrees in fp64. In lower precisions, even correct runs
     drift apart, so the command only reports how long they agree.
     """
-    from diamond.dsl.load import load_stored
     from diamond.dsl.vocabulary.queries.members import count_member_devices
     from diamond.runtime.actors.job import Job
     from diamond.runtime.actors.journal import read_events
@@ -65,12 +64,13 @@ def replay(run: Path, engine: str) -> None:
     from diamond.runtime.core.checkpoints.compatibility import check_identity
     from diamond.runtime.core.training.saving.run_store import WAY_OUT
     from diamond.runtime.devices import prepare_devices
+    from diamond.runtime.upgrade.former_words import load_former
 
     # A run on a mesh has no events, which `select_last_launch` then says.
     is_on_mesh = RunDirectory(run).metrics.exists() and not (run / EVENTS_FILE).exists()
     events = select_last_launch([] if is_on_mesh else read_events(RunDirectory(run)))
     # The first event records the scheme's text and the directory of its data.
-    scheme = load_stored(events[0]["scheme"], f"{run}/scheme")
+    scheme = load_former(events[0]["scheme"], f"{run}/scheme")
     precision = scheme.train.precision
     # All members share one set of devices, so the outermost axis needs none.
     num_devices = 1 if engine == "reference" else count_member_devices(scheme)

@@ -17,7 +17,6 @@ from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import shorten
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.legality.timeline import iter_phases
-from diamond.dsl.load import load_stored
 from diamond.dsl.syntax.printer import format_term
 from diamond.dsl.vocabulary import Call, Local, Percent, Range, Scheme
 from diamond.dsl.vocabulary.optax.signatures import SCHEDULES
@@ -36,9 +35,9 @@ from diamond.runtime.core.checkpoints.layout import (
     STRATEGY_PREFIX,
 )
 from diamond.runtime.core.data.dataset import Fingerprint
-from diamond.runtime.deprecated import update_stored_term
 from diamond.runtime.failures import SetupError
 from diamond.runtime.upgrade import former_defaults
+from diamond.runtime.upgrade.former_words import load_former, update_words
 
 LIBRARIES = ("diamondc", "jax", "jaxlib", "flax", "optax", "numpy", "orbax-checkpoint")
 OPTIMIZER_FIELD = "train.optimizer"
@@ -162,7 +161,7 @@ def read_saved_scheme(saved: Meta, run_dir: Path) -> Scheme:
     try:
         # The source name is deliberately not a real file. Settings must come from the
         # saved text, not from any pretrained weights that are in the directory now.
-        return load_stored(text, f"{run_dir}/scheme")
+        return load_former(text, f"{run_dir}/scheme")
     except SchemeError as error:
         first = next(d for d in error.diagnostics if d.severity == "error")
         start = first.span.start if first.span else 0
@@ -185,7 +184,7 @@ def upgrade_meta(saved: Meta, number: int) -> Meta:
     if number > former_defaults.LAST_FORMAT or not isinstance(saved.get("scheme"), str):
         return saved
     try:
-        stored = load_stored(saved["scheme"])
+        stored = load_former(saved["scheme"])
     except SchemeError:  # Whoever needs the scheme reports that.
         return saved
     before, fields = _describe_fields(stored), read_strings(saved, "fields")
@@ -205,7 +204,7 @@ def read_strings(meta: Meta, key: str) -> dict[str, str]:
     """Returns `meta[key]` as a dict of strings, or `{}` if missing or malformed."""
     section = meta.get(key)
     items = section.items() if isinstance(section, dict) else ()
-    return {name: update_stored_term(str(text)) for name, text in items}
+    return {name: update_words(str(text)) for name, text in items}
 
 
 def _describe_fields(scheme: Scheme) -> dict[str, str]:

@@ -31,12 +31,11 @@ from diamond.runtime.core.data.sampling import (
     make_permutation,
     sample_indices,
 )
-from diamond.runtime.deprecated import OldDatasetNames
 from diamond.runtime.failures import DataError
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class ArrayDataset(OldDatasetNames):
+class ArrayDataset:
     """Serves rows of named arrays, reshuffled every epoch.
 
     Attributes:

@@ -9,7 +9,6 @@ Every dataset also has a `Fingerprint`, which checkpoints record so that a run i
 resumed on different data.
 """
 
-import hashlib
 import unicodedata
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -19,7 +18,6 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.dsl.deprecated import warn_deprecated
 from diamond.runtime.core.data.blocks import BlockChecksums
 from diamond.runtime.core.data.sampling import Integers
 from diamond.runtime.failures import DataError
@@ -217,15 +215,6 @@ class Fingerprint:
     doubts: Sequence[tuple[int | None, str, str]] = ()
     places: TextPlaces | None = field(default=None, compare=False)
     loader: StatefulBatches | None = field(default=None, compare=False)
-
-    def __call__(self) -> str:
-        """Deprecated: returns one SHA-256 of all data, as `fingerprint()` used to."""
-        warn_deprecated("`fingerprint()`", "`fingerprint.digests`")
-        if self.legacy_digest is not None:
-            return self.legacy_digest()
-        if CONTENTS_KEY in self.digests:
-            return self.digests[CONTENTS_KEY]
-        return hashlib.sha256(repr(sorted(self.digests.items())).encode()).hexdigest()
 
 
 class Dataset(Protocol):

@@ -32,7 +32,6 @@ from diamond.compiler.step.offload.turns import DEVICE, move
 from diamond.compiler.step.state import State
 from diamond.compiler.step.varied_state import replace_numbers
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary.evaluation import REPLICA_DISTANCE
 from diamond.dsl.vocabulary.queries.roles import find_site_axis, replicas_agree_after
 from diamond.dsl.vocabulary.queries.traits import is_choco
@@ -62,6 +61,7 @@ from diamond.runtime.core.training.evaluation.site_metrics import (
 from diamond.runtime.core.training.lineage import Numbers
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.failures import SetupError
+from diamond.runtime.upgrade.former_words import load_former
 
 
 class MeshEngine(Backend):
@@ -175,7 +175,7 @@ class MeshEngine(Backend):
         is_newly_padded = "scheme" in saved and PADDED in meta.keys() - saved.keys()
         if not (has_new_mesh or is_newly_padded):
             return None
-        program, saved_scheme = self.core, load_stored(str(saved.get("scheme")))
+        program, saved_scheme = self.core, load_former(str(saved.get("scheme")))
         # The checkpoint was saved with another sharding. To convert it, that sharding
         # must be known, so the compiler plans the current model again, with the mesh
         # and the parallelism of the saved scheme.

@@ -14,7 +14,6 @@ from flax import nnx
 
 from diamond.compiler.backend.compat import suspend_user_mesh
 from diamond.compiler.program.program import Program
-from diamond.dsl.deprecated import warn_deprecated
 from diamond.runtime.core.models.array_trees import unwrap_arrays, wrap_arrays
 from diamond.runtime.core.models.layers import read_stored
 from diamond.runtime.core.models.mixture import lift_capacity
@@ -62,20 +61,9 @@ class TrainingResult:
 
     def __post_init__(self, program: Program | None) -> None:
         object.__setattr__(self, "program", program)
-        student: object = self.best_step
-        if isinstance(student, TrainingResult):
-            warn_deprecated("`student` as argument 6", "`student=`", stacklevel=4)
-            vars(self).update(student=student, best_step=None)
 
     def __getstate__(self) -> dict[str, Any]:
         return {each.name: getattr(self, each.name) for each in fields(self)}
-
-    def __setstate__(self, state: dict[str, Any] | list[Any]) -> None:
-        if isinstance(state, list):  # Releases before 0.2.0 pickled a list of values.
-            names = [each.name for each in fields(self)]
-            names = [*names[:5], "student"] if len(state) == 6 else names
-            state = vars(TrainingResult(**dict(zip(names, state, strict=False))))
-        vars(self).update(state)
 
     def __copy__(self) -> TrainingResult:
         return replace(self)  # Unlike `__getstate__`, this keeps the program.

@@ -13,7 +13,6 @@ from diamond.compiler.program.explanation.interruptions import serialize_interru
 from diamond.runtime.assembly.disclosures import list_disclosures
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.training.session import Session
-from diamond.runtime.deprecated import add_old_plan_keys
 from diamond.runtime.extensions.privacy.promise import make_promise
 from diamond.runtime.failures import wrap_value_errors
 
@@ -32,7 +31,7 @@ def serialize_session(
     with wrap_value_errors():
         listed = add_flops(session.plan, session.task, session.step_shapes)
     report: dict[str, Any] = {
-        "plan": add_old_plan_keys(plan_to_data(listed)),
+        "plan": plan_to_data(listed),
         "wire_bytes_per_step": session.plan.wire_bytes(),
     }
     if link := estimate_link_bytes(session.scheme, session.plan):

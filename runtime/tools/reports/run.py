@@ -25,7 +25,6 @@ from diamond.compiler.program.pictures.draw import TIMELINE, draw_pictures, outl
 from diamond.compiler.program.pictures.memory import WITHOUT_ACTIVATIONS, Memory
 from diamond.dsl.diagnostics.diagnostic import SchemeError
 from diamond.dsl.diagnostics.wording import format_bytes
-from diamond.dsl.load import load_stored
 from diamond.dsl.stand_ins import list_stand_ins
 from diamond.dsl.support import choose_replica_runner
 from diamond.dsl.vocabulary import Scheme
@@ -67,6 +66,7 @@ from diamond.runtime.tools.reports.sections import (
     format_records,
 )
 from diamond.runtime.tools.reports.study import describe_findings, describe_flow
+from diamond.runtime.upgrade.former_words import load_former
 
 _NOISY = (
     "Each site has added noise to these metrics. The noise SD is the standard "
@@ -174,7 +174,7 @@ def _read_scheme(meta: dict[str, Any]) -> Scheme | None:
     if not (text := meta.get("scheme")):
         return None
     try:
-        return load_stored(text, "scheme")
+        return load_former(text, "scheme")
     except SchemeError:
         return None
 

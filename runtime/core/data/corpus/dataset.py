@@ -19,7 +19,6 @@ from diamond.runtime.core.data.dataset import (
     make_batch_shapes,
 )
 from diamond.runtime.core.data.sampling import Integers
-from diamond.runtime.deprecated import OldDatasetNames
 
 # This many evaluation windows suffice to estimate a loss to about 1%.
 MAX_HELD_OUT_WINDOWS = 512
@@ -40,7 +39,7 @@ class Order(Protocol):
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
-class TextDataset(OldDatasetNames):
+class TextDataset:
     """Serves token windows `x` and the same windows shifted by one token as `y`.
 
     Attributes:

@@ -30,7 +30,6 @@ from diamond.runtime.core.data.dataset import (
 )
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.sites.dataset import SiteDataset
-from diamond.runtime.deprecated import OldDatasetNames
 from diamond.runtime.failures import SetupError
 
 Dtypes = Mapping[str, np.dtype[Any]]
@@ -82,7 +81,7 @@ class FunctionDataset:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class UserDataset(OldDatasetNames):
+class UserDataset:
     """A dataset whose batches have the structure that the user gave them.
 
     Attributes:

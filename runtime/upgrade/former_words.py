@@ -1,0 +1,32 @@
+"""Rewrites the words and values of a stored scheme that the language no longer has."""
+
+import re
+
+from diamond.dsl.load import load_stored
+from diamond.dsl.vocabulary.scheme import Scheme
+
+# Each pattern's group is the beginning of a term, up to the argument that is replaced.
+_REPLACEMENTS = {
+    r"(\bdelays\([^()]*)\blaw = ": "distribution = ",
+    # A momentum of 1 is out of range. This one is the same number in fp32.
+    r"(\b(?:bmuf|dgc|nesterov|slowmo)\([^()]*)\bmomentum = 1(?:\.0)?(?=[,)\s])": (
+        "momentum = 0.999999999"
+    ),
+}
+
+
+def update_words(text: str) -> str:
+    """Returns a stored scheme, or a setting of one, in today's words.
+
+    Example:
+        >>> update_words("hogwild(delays = delays(law = constant))")
+        'hogwild(delays = delays(distribution = constant))'
+    """
+    for pattern, new in _REPLACEMENTS.items():
+        text = re.sub(pattern, rf"\g<1>{new}", text)
+    return text
+
+
+def load_former(text: str, name: str = "<text>") -> Scheme:
+    """Like `load_stored`, for a scheme that any release has stored."""
+    return load_stored(update_words(text), name)
