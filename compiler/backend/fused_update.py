@@ -27,7 +27,6 @@ from diamond.compiler.backend.compat.jaxprs import (
     run_equations,
     run_jaxpr,
 )
-from diamond.compiler.backend.compat.private import Fallback, needs_fallback
 from diamond.compiler.backend.processor import is_tuned_for_avx512
 
 # The arrays of a smaller weight stay in the cache from one loop to the next.
@@ -57,7 +56,6 @@ def should_fuse(params: Any) -> bool:
         # Under a limit, a short build matters most, and fusing takes further traces.
         and not get_optimization_limits()
         and any(x.size >= MIN_SIZE for x in jax.tree.leaves(params))
-        and not needs_fallback(Fallback.UNFUSED_UPDATE)
     )
 
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from jax.extend import core
 
-from diamond.compiler.backend.compat import count_scan_operands, unwrap_jaxpr
+from diamond.compiler.backend.compat import count_scan_operands
 
 
 def _split_names(text: str) -> frozenset[str]:
@@ -106,21 +106,20 @@ class ElementwiseAnalyzer:
             >>> [value.violation for value in outputs]
             [None, 'it takes `reduce_sum` over whole parameters, as norms do']
         """
-        jaxpr = unwrap_jaxpr(function)
-        constants = map(self._interpret_constant, getattr(function, "consts", ()))
-        env = dict(zip(jaxpr.constvars, constants, strict=True))
-        env.update(zip(jaxpr.invars, inputs, strict=True))
+        constants = map(self._interpret_constant, function.consts)
+        env = dict(zip(function.constvars, constants, strict=True))
+        env.update(zip(function.invars, inputs, strict=True))
 
         def look_up(atom: Any) -> AbstractValue:
             is_literal = isinstance(atom, core.Literal)
             return self._interpret_constant(atom.val) if is_literal else env[atom]
 
-        for equation in jaxpr.eqns:
+        for equation in function.eqns:
             outputs = self._interpret_equation(
                 equation, [look_up(atom) for atom in equation.invars]
             )
             env.update(zip(equation.outvars, outputs, strict=True))
-        return [look_up(atom) for atom in jaxpr.outvars]
+        return [look_up(atom) for atom in function.outvars]
 
     def _interpret_constant(self, value: Any) -> AbstractValue:
         """Returns the abstract value of a constant, identified by dtype and bytes."""

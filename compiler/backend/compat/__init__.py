@@ -1,7 +1,7 @@
 """Shims for the parts of JAX that are private, or differ between its versions.
 
 This is the folder to check when upgrading JAX. Start at `private.py`, whose table has
-every private name that Diamond uses, and says what happens without it.
+every private name that Diamond uses.
 """
 
 from diamond.compiler.backend.compat.compilation import (
@@ -20,7 +20,6 @@ from diamond.compiler.backend.compat.compilation import (
 from diamond.compiler.backend.compat.expressions import (
     read_expression as read_expression,
 )
-from diamond.compiler.backend.compat.jaxprs import JAXPR_TYPES as JAXPR_TYPES
 from diamond.compiler.backend.compat.jaxprs import (
     count_scan_operands as count_scan_operands,
 )
@@ -44,7 +43,6 @@ from diamond.compiler.backend.compat.jaxprs import (
 )
 from diamond.compiler.backend.compat.jaxprs import run_equations as run_equations
 from diamond.compiler.backend.compat.jaxprs import run_jaxpr as run_jaxpr
-from diamond.compiler.backend.compat.jaxprs import unwrap_jaxpr as unwrap_jaxpr
 from diamond.compiler.backend.compat.kernels import (
     call_cudnn_attention as call_cudnn_attention,
 )

@@ -9,9 +9,7 @@ from typing import Any
 import jax
 
 from diamond.compiler.backend.compat.private import (
-    Fallback,
     get_private,
-    needs_fallback,
     set_private,
 )
 
@@ -25,14 +23,6 @@ def guard_cache() -> None:
     Once read from the cache, such a program no longer orders the collectives of a loop
     and those outside it. Devices then pair different ones, and overwrite memory.
     """
-    if needs_fallback(Fallback.NO_CACHE):
-        from jax.experimental.compilation_cache import compilation_cache
-
-        # Without the guard, even a cache that the user has set up is unsafe. JAX reads
-        # this setting only once, unless its cache is reset.
-        jax.config.update("jax_enable_compilation_cache", False)
-        compilation_cache.reset_cache()
-        return
     read = get_private("get_executable_and_time")
 
     def read_if_safe(key: str, options: Any, backend: Any, *rest: Any) -> Any:
@@ -57,8 +47,6 @@ def install_cache(
         while_loading: Returns a context in which an entry is read and loaded.
     """
     guard_cache()
-    if needs_fallback(Fallback.NO_CACHE) or needs_fallback(Fallback.NO_OWN_CACHE):
-        return
     read = get_private("get_executable_and_time")
 
     def read_in_context(*arguments: Any) -> Any:

@@ -57,13 +57,10 @@ def get_compiler_options(
     """
     device = _find_device(mesh)
     if device.platform == "cpu":
-        # In JAX 0.10.2 (not 0.12), the first pass removes the barriers around
-        # rematerialized code. CSE then undoes the rematerialization, so gathered
-        # parameters and activations stay in memory. The second pass crashes the process
-        # when it hoists a tiny microbatch loop that contains a barrier.
-        disabled_passes = "cse_barrier_expander,small-while-loop-hoisting"
         return {
-            "xla_disable_hlo_passes": disabled_passes,
+            # This pass crashes the process when it hoists a tiny microbatch loop that
+            # contains a barrier.
+            "xla_disable_hlo_passes": "small-while-loop-hoisting",
             # Without this analysis, XLA copies each weight that the backward pass reads
             # before the optimizer overwrites it, instead of ordering the two.
             "xla_cpu_copy_insertion_use_region_analysis": True,

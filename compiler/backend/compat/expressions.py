@@ -16,9 +16,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 from jax.extend import core
+from jax.extend.core import Jaxpr
 from numpy.typing import NDArray
 
-from diamond.compiler.backend.compat.jaxprs import JAXPR_TYPES, is_var, unwrap_jaxpr
+from diamond.compiler.backend.compat.jaxprs import is_var
 
 # These primitives only call their jaxpr.
 _CALLS = {
@@ -89,15 +90,14 @@ def read_expression(traced: Any) -> Expression:
 def _read_function(traced: Any) -> _Node:
     inputs = [
         _Node(f"input {index} {_format_type(variable)}")
-        for index, variable in enumerate(unwrap_jaxpr(traced).invars)
+        for index, variable in enumerate(traced.invars)
     ]
     return _Node("results", _read_call(traced, inputs))
 
 
-def _read_call(traced: Any, inputs: Sequence[_Node]) -> list[_Node]:
+def _read_call(jaxpr: Any, inputs: Sequence[_Node]) -> list[_Node]:
     """Returns the results of a jaxpr, given its inputs."""
-    jaxpr = unwrap_jaxpr(traced)
-    constants = map(_read_constant, getattr(traced, "consts", ()))
+    constants = map(_read_constant, jaxpr.consts)
     variables = [*jaxpr.constvars, *jaxpr.invars]
     nodes = dict(zip(variables, [*constants, *inputs], strict=True))
 
@@ -122,7 +122,7 @@ def _read_equation(equation: core.JaxprEqn, operands: list[_Node]) -> list[_Node
     bodies, settings = [], []
     for key, value in sorted(equation.params.items()):
         items = value if isinstance(value, tuple) else (value,)
-        if inner := [item for item in items if isinstance(item, JAXPR_TYPES)]:
+        if inner := [item for item in items if isinstance(item, Jaxpr)]:
             bodies += inner
         elif key not in _IDLE_PARAMETERS and (text := _format_parameter(value)):
             settings.append(f"{key}={text}")

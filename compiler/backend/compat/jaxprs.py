@@ -1,4 +1,4 @@
-"""Walks and evaluates jaxprs, whose form changes between the versions of JAX."""
+"""Walks and evaluates jaxprs, whose form is no stable part of JAX."""
 
 import contextlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -7,8 +7,6 @@ from typing import Any, cast
 import jax
 from jax.extend import core
 from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
-
-JAXPR_TYPES: tuple[type, ...] = (core.Jaxpr,)
 
 
 def iter_inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
@@ -19,8 +17,8 @@ def iter_inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
     for value in equation.params.values():
         candidates = value if isinstance(value, tuple | list) else (value,)
         for candidate in candidates:
-            if isinstance(candidate, JAXPR_TYPES):
-                yield unwrap_jaxpr(candidate)
+            if isinstance(candidate, core.Jaxpr):
+                yield candidate
 
 
 def iter_equations(jaxpr: core.Jaxpr) -> Iterator[core.JaxprEqn]:
@@ -29,11 +27,6 @@ def iter_equations(jaxpr: core.Jaxpr) -> Iterator[core.JaxprEqn]:
         yield equation
         for inner in iter_inner_jaxprs(equation):
             yield from iter_equations(inner)
-
-
-def unwrap_jaxpr(jaxpr: Any) -> core.Jaxpr:
-    """Returns the `Jaxpr` inside a `ClosedJaxpr`, or a `Jaxpr` itself."""
-    return cast(core.Jaxpr, getattr(jaxpr, "jaxpr", jaxpr))
 
 
 def replace_equations(jaxpr: Any, equations: Sequence[core.JaxprEqn]) -> Any:

@@ -14,9 +14,7 @@ from jax.sharding import AbstractMesh, Mesh
 
 from diamond.compiler.backend.compat.meshes import get_manual_device_kind, is_on_cpus
 from diamond.compiler.backend.compat.private import (
-    Fallback,
     get_private,
-    needs_fallback,
 )
 from diamond.compiler.backend.convolutions import convolve
 from diamond.compiler.backend.cores import count_cores
@@ -73,11 +71,11 @@ def lower_traced(
         return result
 
     rules: Any = ()
-    if replace and not needs_fallback(Fallback.XLA_COLLECTIVES):
+    if replace:
         rules += _make_collective_rules(replace)
-    if is_on_cpus(mesh) and not needs_fallback(Fallback.XLA_CONVOLUTIONS):
+    if is_on_cpus(mesh):
         rules += ((jax.lax.conv_general_dilated_p, lower_convolution),)
-    if not rules or needs_fallback(Fallback.PLAIN_LOWERING):
+    if not rules:
         return traced.lower()
     parameters = get_private("LoweringParameters")(override_lowering_rules=rules)
     return traced.lower(_private_parameters=parameters)

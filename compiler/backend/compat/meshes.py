@@ -9,9 +9,7 @@ from jax.sharding import AbstractDevice, AbstractMesh, AxisType, Mesh
 
 from diamond.compiler.backend.compat.cache import guard_cache
 from diamond.compiler.backend.compat.private import (
-    Fallback,
     get_private,
-    needs_fallback,
 )
 from diamond.compiler.backend.device_grid import arrange_devices
 
@@ -62,7 +60,7 @@ def make_abstract_mesh(
     `device` is the kind of device to trace for, by default that of this machine.
     """
     # Starting the backend here would fix the number of virtual devices too early.
-    if device is None and is_backend_known_to_run():
+    if device is None and has_started_backend():
         # JAX's tracing caches are keyed by the mesh, including its kind of device. With
         # the real kind, compiling a step reuses the operations traced for its plan.
         device = Mesh(jax.devices()[:1], ("device",)).abstract_mesh.abstract_device
@@ -75,10 +73,8 @@ def make_abstract_mesh(
     )
 
 
-def is_backend_known_to_run() -> bool:
-    """Returns whether JAX says that it has started a backend, without starting one."""
-    if needs_fallback(Fallback.SECOND_TRACE):
-        return False
+def has_started_backend() -> bool:
+    """Returns whether JAX has started a backend, without starting one."""
     return bool(get_private("backends_are_initialized")())
 
 

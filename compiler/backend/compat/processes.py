@@ -8,9 +8,7 @@ import jax
 from jax.sharding import NamedSharding
 
 from diamond.compiler.backend.compat.private import (
-    Fallback,
     get_private,
-    needs_fallback,
 )
 
 
@@ -117,10 +115,6 @@ def copy_within_process(
     array, it would treat the copy as a transfer between processes. Given one shard at a
     time, it would spend several times as long in Python as the copy takes.
     """
-    if needs_fallback(Fallback.COPY_BY_SHARD):
-        pairs = zip(array.addressable_shards, devices, strict=True)
-        shards = [jax.device_put(shard.data, device) for shard, device in pairs]
-        return jax.make_array_from_single_device_arrays(array.shape, sharding, shards)
     source: Any = array
     copy = get_private("batched_device_put")(
         source.aval, sharding, source._arrays, devices

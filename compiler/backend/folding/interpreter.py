@@ -11,15 +11,13 @@ from typing import Any
 
 from jax import lax
 from jax.custom_batching import sequential_vmap
-from jax.extend.core import JaxprEqn
+from jax.extend.core import Jaxpr, JaxprEqn
 
 from diamond.compiler.backend.compat import (
-    JAXPR_TYPES,
     count_scan_operands,
     is_var,
     read_atom,
     run_equations,
-    unwrap_jaxpr,
 )
 from diamond.compiler.backend.folding.collectives import (
     Members,
@@ -44,8 +42,8 @@ def run_folded(
 ) -> None:
     """Interprets equations, reading and writing the `values` of their variables."""
 
-    def call(body: Any, arguments: Arrays) -> Arrays:
-        jaxpr, constants = unwrap_jaxpr(body), getattr(body, "consts", ())
+    def call(jaxpr: Any, arguments: Arrays) -> Arrays:
+        constants = jaxpr.consts
         variables = [*jaxpr.constvars, *jaxpr.invars]
         inner = dict(zip(variables, [*constants, *arguments], strict=True))
         run_folded(jaxpr.eqns, inner, members)
@@ -112,7 +110,7 @@ def _branches_by_stage(equation: JaxprEqn, members: Members) -> bool:
 
 def _inline(params: Mapping[str, Any], operands: Arrays, call: Call) -> Arrays:
     """Runs the body of a call. Nothing differentiates a step, so no rule is lost."""
-    [body] = [value for value in params.values() if isinstance(value, JAXPR_TYPES)]
+    [body] = [value for value in params.values() if isinstance(value, Jaxpr)]
     return call(body, operands)
 
 

@@ -22,7 +22,6 @@ from diamond.compiler.backend.compat.jaxprs import (
     is_var,
     iter_equations,
     iter_inner_jaxprs,
-    unwrap_jaxpr,
 )
 
 _ELEMENTWISE = """
@@ -149,7 +148,7 @@ class Graph:
             if _should_inline(equation):
                 body = equation.params[_BODIES[equation.primitive.name]]
                 inputs = [*map(_make_constant, body.consts), *inputs]
-                outputs = self._add_jaxpr(unwrap_jaxpr(body), inputs, own)
+                outputs = self._add_jaxpr(body, inputs, own)
             elif equation.primitive.name == "split":
                 outputs = self._add_split(inputs[0], **equation.params)
             else:

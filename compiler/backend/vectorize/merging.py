@@ -29,7 +29,6 @@ import numpy as np
 from diamond.compiler.backend.compat.jaxprs import (
     count_scan_operands,
     run_jaxpr,
-    unwrap_jaxpr,
 )
 from diamond.compiler.backend.vectorize import operations
 from diamond.compiler.backend.vectorize.graph import (
@@ -232,7 +231,7 @@ class _Merger:
         def run_body(consts: Any, carry: Any, scanned: Any) -> Any:
             consts = operations.unpack_slots(const_slots, consts)
             operands = *consts, *operations.unpack_slots(slots, carry), *scanned
-            results = run_jaxpr(unwrap_jaxpr(body), [*body.consts, *operands])
+            results = run_jaxpr(body, [*body.consts, *operands])
             return operations.pack_slots(slots, results), results[num_carry:]
 
         start, stop = len(const_slots), len(const_slots) + len(slots)

@@ -72,8 +72,8 @@ class _Order:
             # This is a call, or a checkpoint whose recomputation begins with a barrier.
             if params.get("differentiated") and params["prevent_cse"]:
                 inputs = jax.lax.optimization_barrier(inputs)
-            consts = getattr(body, "consts", ())
-            return self.run(jaxprs.unwrap_jaxpr(body), [*consts, *inputs])
+            consts = body.consts
+            return self.run(body, [*consts, *inputs])
         if is_loop:
             # A loop needs all its operands to begin, so the smallest one will do.
             at = min(range(len(inputs)), key=lambda i: jnp.size(inputs[i]) or jnp.inf)

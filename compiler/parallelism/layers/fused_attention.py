@@ -35,7 +35,6 @@ from diamond.compiler.backend.compat import (
     make_splash_kernel,
     read_cudnn_version,
 )
-from diamond.compiler.backend.compat.private import Fallback, needs_fallback
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
 from diamond.compiler.parallelism.layers.cudnn_attention import (
     MAX_PACKED_VALUES,
@@ -278,8 +277,6 @@ def _find_objection(kernel: str, case: AttentionCase, device: Any) -> str:
     """Returns why this process cannot use a kernel. Only a `device` can try it."""
     if not is_fusion_allowed():
         return f"{ATTENTION_ENV} is `blockwise`"
-    if kernel == "cudnn" and needs_fallback(Fallback.UNFUSED_ATTENTION):
-        return f"Diamond cannot call cuDNN through jax {jax.__version__}"
     is_packed = kernel == "cudnn" and case.has_documents and device is not None
     is_limited = (
         is_packed and _find_capability(device.device_kind) in _NARROW_CAPABILITIES

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from jax.extend import core
 
-from diamond.compiler.backend.compat import count_scan_operands, is_var, unwrap_jaxpr
+from diamond.compiler.backend.compat import count_scan_operands, is_var
 from diamond.compiler.backend.folding.loops import MEMBER_LOOP
 from diamond.compiler.program.estimation.repeats import (
     NO_REPEATS,
@@ -153,7 +153,7 @@ def _flatten_jaxpr(
         # The body of a Pallas kernel works on tiles, in the device's on-chip memory.
         if bodies and name not in ("scan", "while", "cond", "pallas_call"):
             # XLA inlines before it fuses, so a call boundary materializes nothing.
-            body = unwrap_jaxpr(bodies[0])
+            body = bodies[0]
             body_env = dict(zip(body.invars, inputs, strict=True))
             _flatten_jaxpr(
                 body, body_env, reshaped_vars, count_bytes, repeats, ops, owner

@@ -20,7 +20,6 @@ from diamond.compiler.backend.compat import (
     iter_inner_jaxprs,
     make_abstract_mesh,
     run_jaxpr,
-    unwrap_jaxpr,
 )
 from diamond.compiler.cost.machine import Machine
 from diamond.compiler.exchange.redundancy.coded import repeat_shapes
@@ -67,7 +66,7 @@ def add_flops(plan: Plan, task: Task, batch_shapes: BatchShapes) -> Plan:
     cost = traced.lower().cost_analysis()
     if cost is None:
         return replace(plan, flops=None)
-    jaxpr = unwrap_jaxpr(traced.jaxpr)
+    jaxpr = traced.jaxpr
     jaxpr, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))  # as lowering does
     flops = float(cost["flops"]) + _count_repeated_flops(jaxpr, {})
     # Attention spans the full sequence, so divide the result and not the input shape.

@@ -25,7 +25,7 @@ from typing import Any
 import jax
 from jax.extend import core
 
-from diamond.compiler.backend.compat import count_scan_operands, unwrap_jaxpr
+from diamond.compiler.backend.compat import count_scan_operands
 from diamond.compiler.backend.convolutions import convolve
 from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.program.estimation.dataflow import (
@@ -242,13 +242,13 @@ def _analyze_body(
         return estimate_peak_bytes(jax.make_jaxpr(chosen)(*operands).jaxpr, [])
     if op.name == "cond":
         # Only one branch runs, so the branches share their memory.
-        branches = map(unwrap_jaxpr, op.params["branches"])
+        branches = op.params["branches"]
         return max(estimate(branch, []) for branch in branches)
     if op.name == "scan":
-        body = unwrap_jaxpr(op.params["jaxpr"])
+        body = op.params["jaxpr"]
         num_consts, _ = count_scan_operands(op.params)
     elif op.name == "while":
-        body = unwrap_jaxpr(op.params["body_jaxpr"])
+        body = op.params["body_jaxpr"]
         num_consts = op.params["body_nconsts"]
     else:
         return 0

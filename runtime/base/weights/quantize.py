@@ -12,7 +12,7 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.backend.compat.meshes import is_backend_known_to_run
+from diamond.compiler.backend.compat.meshes import has_started_backend
 from diamond.compiler.parallelism.layers.packing import FORMATS, Packing, quantize
 from diamond.compiler.step.lookups import find_host
 from diamond.runtime.base.weights.chunks import run_on_all_cores
@@ -57,7 +57,7 @@ def _find_started_cpu() -> jax.Device | None:
     An export must not occupy a GPU, or fix the number of devices for its caller.
     """
     with contextlib.suppress(ValueError):
-        return find_host() if is_backend_known_to_run() else None
+        return find_host() if has_started_backend() else None
     return None
 
 

@@ -16,14 +16,13 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 import numpy as np
+from jax.extend.core import Jaxpr
 
 from diamond.compiler.backend.compat import (
-    JAXPR_TYPES,
     count_scan_operands,
     is_var,
     lift_literals,
     run_equations,
-    unwrap_jaxpr,
 )
 from diamond.compiler.parallelism.stages.block_paths import BlockParameter
 from diamond.compiler.parallelism.stages.split_backward import select_needed
@@ -347,7 +346,7 @@ class _Forms:
         return name, len(equation.invars), *params
 
     def _describe_value(self, value: Any) -> Hashable:
-        if isinstance(value, JAXPR_TYPES):
+        if isinstance(value, Jaxpr):
             if id(value) not in self._bodies:
                 form = self._describe_body(value)
                 number = self._numbers.setdefault(form, len(self._numbers))
@@ -359,8 +358,7 @@ class _Forms:
             return None
         return value if isinstance(value, Hashable) else id(value)
 
-    def _describe_body(self, closed: Any) -> Hashable:
-        body = unwrap_jaxpr(closed)
+    def _describe_body(self, body: Any) -> Hashable:
         made = (x for equation in body.eqns for x in equation.outvars)
         numbers = {x: n for n, x in enumerate([*body.constvars, *body.invars, *made])}
 
@@ -370,8 +368,7 @@ class _Forms:
             )
 
         constants = [
-            x.tobytes() if isinstance(x, np.ndarray) else id(x)
-            for x in getattr(closed, "consts", ())
+            x.tobytes() if isinstance(x, np.ndarray) else id(x) for x in body.consts
         ]
         code = [(self.describe(x), describe(x.invars)) for x in body.eqns]
         return *constants, *code, describe(body.outvars)

@@ -18,7 +18,6 @@ import numpy as np
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from diamond.compiler.backend.compat import unwrap_jaxpr
 from diamond.compiler.parallelism.layers.block_loop import (
     get_loop_settings,
     is_looped,
@@ -120,7 +119,7 @@ def _find_forwarded(jaxpr: Any) -> list[int | None]:
     sources = {id(var): index for index, var in enumerate(jaxpr.invars)}
     for equation in jaxpr.eqns:
         if equation.primitive.name == "jit":
-            inner = _find_forwarded(unwrap_jaxpr(equation.params["jaxpr"]))
+            inner = _find_forwarded(equation.params["jaxpr"])
             for output, index in zip(equation.outvars, inner, strict=True):
                 if index is not None and id(equation.invars[index]) in sources:
                     sources[id(output)] = sources[id(equation.invars[index])]

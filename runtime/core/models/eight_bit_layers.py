@@ -23,7 +23,6 @@ from diamond.compiler.backend.compat import (
     count_scan_operands,
     is_var,
     replace_equations,
-    unwrap_jaxpr,
 )
 from diamond.compiler.parallelism.layers.kernels import EightBitKernel, apply_kernel
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
@@ -108,7 +107,7 @@ def _replace_in(
 ) -> Any:
     """Rewrites a jaxpr, given which inputs are kernels and which follow the batch."""
     kernels, varying, equations = set(kernels), set(varying), []
-    originals = unwrap_jaxpr(body).eqns
+    originals = body.eqns
     for equation in originals:
         are_kernels = [is_var(x) and x in kernels for x in equation.invars]
         are_varying = [is_var(x) and x in varying for x in equation.invars]
@@ -140,7 +139,7 @@ def _replace_body(
     equation: Any, are_kernels: list[bool], are_varying: list[bool], products: str
 ) -> Any:
     key = _BODIES[equation.primitive.name]
-    inputs = unwrap_jaxpr(equation.params[key]).invars
+    inputs = equation.params[key].invars
     varying = {x for x, flag in zip(inputs, are_varying, strict=True) if flag}
     if equation.primitive.name == "scan":
         # A carry may begin as a constant, and follow the batch from then on.

@@ -25,7 +25,6 @@ from diamond.compiler.backend.compat import (
     dce_jaxpr,
     is_var,
     iter_inner_jaxprs,
-    unwrap_jaxpr,
 )
 from diamond.compiler.parallelism.stages.block_paths import Keys
 from diamond.compiler.step.task import (
@@ -194,13 +193,10 @@ class WeightTrace:
             atoms.update(zip(equation.outvars, outputs, strict=True))
         return rename(jaxpr.outvars)
 
-    def open_body(
-        self, closed: Any, inputs: list[Atom]
-    ) -> tuple[Any, dict[Atom, Atom]]:
+    def open_body(self, body: Any, inputs: list[Atom]) -> tuple[Any, dict[Atom, Atom]]:
         """Returns a call's jaxpr, and what each of its constants and inputs is."""
-        body = unwrap_jaxpr(closed)
         constants = [Value(x.aval) for x in body.constvars]
-        self.values.update(zip(constants, getattr(closed, "consts", ()), strict=True))
+        self.values.update(zip(constants, body.consts, strict=True))
         variables = [*body.constvars, *body.invars]
         return body, dict(zip(variables, [*constants, *inputs], strict=True))
 

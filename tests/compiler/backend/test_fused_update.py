@@ -9,7 +9,6 @@ import pytest
 import diamond
 from diamond.compiler.backend import fused_update
 from diamond.dsl.load import load_text
-from tests.helpers.lost_names import lose_name
 
 MODEL = "model mlp { width = 9; layers = 2 }\ndata digits { batch = 4 }\n"
 ADAMW = "optimizer = adamw(lr = 0.01)"
@@ -63,10 +62,3 @@ def test_each_large_weight_gets_one_loop_with_the_plain_results(monkeypatch, nam
 def test_several_devices_keep_the_plain_loops(monkeypatch):
     text = f"train {{ {ADAMW} }}\nmesh {{ chip = 2 }}\nreplicas over chip {{}}"
     assert "overwrite_in_one_loop" not in train(monkeypatch, text, True)[1]
-
-
-def test_so_does_a_jax_that_cannot_write_a_fusion(monkeypatch):
-    lose_name(monkeypatch, "mhlo.FusionOp")
-    with pytest.warns(RuntimeWarning, match="optimizers on CPUs are slower"):
-        _, entry = train(monkeypatch, f"train {{ {ADAMW} }}", True)
-    assert "overwrite_in_one_loop" not in entry

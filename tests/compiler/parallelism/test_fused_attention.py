@@ -13,7 +13,6 @@ from jax.experimental.pallas.ops.tpu import splash_attention as splash
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.backend.compat import get_manual_device_kind, make_splash_kernel
-from diamond.compiler.backend.compat.private import Fallback
 from diamond.compiler.parallelism.layers import fused_attention as fused
 from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
 from diamond.compiler.parallelism.layers.kernel_trial import (
@@ -25,7 +24,6 @@ from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
 from diamond.runtime.core.models.attention import causal_attention
 from tests.helpers.kernels import stand_in_for_cudnn
 from tests.helpers.lengths import blocks_of, iter_equations
-from tests.helpers.lost_names import list_names, lose_name
 
 TPU, GPU = "TPU v6 lite", "NVIDIA H100 80GB HBM3"
 SMALL_CASE = AttentionCase(1, 8, 4, 2, 8, False, 3)
@@ -200,13 +198,6 @@ def test_cudnns_limits_follow_the_gpu_and_the_version(choose, monkeypatch, capab
     assert (on_gpu(), on_gpu(ids=ids)) == ("cudnn", expected)
     # This machine's cuDNN says nothing about a GPU that is only described.
     assert choose("NVIDIA A100", ids=ids, device_kind="cpu") == "cudnn"
-
-
-@pytest.mark.parametrize("name", list_names(Fallback.UNFUSED_ATTENTION))
-def test_cudnn_is_not_chosen_without_its_private_names(choose, monkeypatch, name):
-    lose_name(monkeypatch, name)
-    with pytest.warns(RuntimeWarning, match="attention on GPUs is slower"):
-        assert (choose(TPU), choose(GPU)) == ("splash", "blockwise")
 
 
 def test_fusion_can_be_turned_off(choose, monkeypatch) -> None:

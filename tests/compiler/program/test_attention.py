@@ -259,7 +259,7 @@ def join_and_trace(port: int, rank: int) -> None:
         scheme, task, shapes = make_parts("", ZERO)
         program = build.build_program(scheme, task, shapes)
         traced = program.executables.trace_step(frozenset())
-    [choice] = fused.list_choices(compat.unwrap_jaxpr(traced.jaxpr))
+    [choice] = fused.list_choices(traced.jaxpr)
     print(json.dumps([choice.method, choice.reason]))
 
 

@@ -19,7 +19,7 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.backend.compat import iter_equations, unwrap_jaxpr
+from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.step.task import Batch, BatchShapes, Params
 from diamond.runtime.core.data.dataset import make_batch_shapes
 from diamond.runtime.core.tasks.user_code.example_sums import find_nonlinear
@@ -118,7 +118,7 @@ def _test_numerically(
             traced = jax.jit(evaluate).trace(noise, dict(shapes))
     except Exception:  # e.g. a loss that hard-codes the batch size in a reshape
         return None
-    equations = iter_equations(unwrap_jaxpr(traced.jaxpr))
+    equations = iter_equations(traced.jaxpr)
     if any(each.primitive.name in UNTESTABLE_PRIMITIVES for each in equations):
         return set()
     compiled = traced.lower().compile()

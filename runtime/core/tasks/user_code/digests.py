@@ -29,7 +29,6 @@ import numpy as np
 from diamond.compiler.backend.compat import (
     iter_equations,
     read_expression,
-    unwrap_jaxpr,
 )
 
 # These tolerances are relative. An array, such as a table of sines, may be the result
@@ -266,7 +265,7 @@ def _run_probe(computation: Computation) -> list[float]:
     # An accelerator's products are less exact, and its memory is needed for the model.
     with jax.default_device(jax.local_devices(backend="cpu")[0]):
         traced = function.trace(*computation.arguments)
-        equations = list(iter_equations(unwrap_jaxpr(traced.jaxpr)))
+        equations = list(iter_equations(traced.jaxpr))
         arrays: list[Any] = [x.aval for each in equations for x in each.outvars]
         names = {equation.primitive.name for equation in equations}
         if (

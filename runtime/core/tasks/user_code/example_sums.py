@@ -17,7 +17,7 @@ import jax
 import numpy as np
 from jax.extend.core import Jaxpr, Literal
 
-from diamond.compiler.backend.compat import iter_inner_jaxprs, unwrap_jaxpr
+from diamond.compiler.backend.compat import iter_inner_jaxprs
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import BatchShapes, Params
 from diamond.runtime.core.data.dataset import make_batch_shapes
@@ -73,7 +73,7 @@ def find_nonlinear(
     inputs = [_Value()] * len(jax.tree.leaves(params))
     inputs += [_Value(_Dependence.EXAMPLES)] * len(batch)
     results = jax.tree.unflatten(
-        jax.tree.structure(outputs), _propagate(unwrap_jaxpr(traced), inputs)
+        jax.tree.structure(outputs), _propagate(traced, inputs)
     )
 
     def is_mean(value: Any) -> bool:

@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from jax.extend import core
 
-from diamond.compiler.backend.compat import dce_jaxpr, iter_equations, unwrap_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr, iter_equations
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import (
@@ -148,7 +148,7 @@ def _is_mask(equation: core.JaxprEqn) -> bool:
     return equation.params.get("name") == "_bernoulli"
 
 
-def _list_used_draws(traced: Any) -> list[core.JaxprEqn]:
+def _list_used_draws(jaxpr: Any) -> list[core.JaxprEqn]:
     """Returns the equations that sample, and on which a trace's results depend."""
 
     def list_draws(jaxpr: core.Jaxpr) -> list[core.JaxprEqn]:
@@ -158,7 +158,6 @@ def _list_used_draws(traced: Any) -> list[core.JaxprEqn]:
             if _is_mask(each) or each.primitive.name in ("random_bits", "random_gamma")
         ]
 
-    jaxpr = unwrap_jaxpr(traced)
     if not list_draws(jaxpr):
         return []
     return list_draws(dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))[0])

@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.backend.compat import dce_jaxpr, iter_equations, unwrap_jaxpr
+from diamond.compiler.backend.compat import dce_jaxpr, iter_equations
 from diamond.compiler.parallelism.pipeline import count_microbatches
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.plan import MeshAxis
@@ -193,8 +193,7 @@ def _trace_evaluation(
 def _differ(*jaxprs: Any) -> bool:
     """Returns whether two traces have different operations."""
     one, other = (
-        [equation.primitive for equation in iter_equations(unwrap_jaxpr(jaxpr))]
-        for jaxpr in jaxprs
+        [equation.primitive for equation in iter_equations(jaxpr)] for jaxpr in jaxprs
     )
     return one != other
 

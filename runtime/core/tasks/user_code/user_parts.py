@@ -21,7 +21,6 @@ from flax import nnx
 from diamond.compiler.backend.compat import (
     iter_equations,
     take_from_user_mesh,
-    unwrap_jaxpr,
 )
 from diamond.compiler.step.batch_tree import Template, name_nodes
 from diamond.compiler.step.task import BatchShapes, Task
@@ -297,7 +296,7 @@ def _differentiates(task: Task, shapes: BatchShapes) -> bool:
     """Returns whether computing the loss involves a derivative, as a penalty may."""
     traced = jax.jit(task.loss).trace(task.abstract_params(), dict(shapes))
     # JAX marks the operations of every kind of derivative with this name.
-    equations = iter_equations(unwrap_jaxpr(traced.jaxpr))
+    equations = iter_equations(traced.jaxpr)
     return any("jvp(" in str(each.source_info.name_stack) for each in equations)
 
 
