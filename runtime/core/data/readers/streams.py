@@ -4,20 +4,17 @@ Compression and encodings are recognized by a file's first bytes, whatever its n
 encoding without a byte order mark is never guessed, since most bytes are valid in all.
 """
 
-import bz2
 import codecs
 import contextlib
-import gzip
 import io
-import lzma
 import re
-import zlib
 from collections.abc import Callable, Iterator
+from compression import bz2, gzip, lzma, zlib, zstd
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from diamond.runtime.base.system.extras import explain_missing_extra
-from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.failures import as_data_error
 
 HEAD_BYTES = 2**13  # This many first bytes are searched for signatures and NUL bytes.
 # The mark of UTF-32 LE begins with that of UTF-16 LE, so it comes first.
@@ -25,22 +22,26 @@ ENCODINGS = {
     "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
     "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
 }
-READ_ERRORS = (OSError, EOFError, zlib.error, lzma.LZMAError)
-
-
-def _open_zstandard(path: Path) -> Any:
-    with explain_missing_extra("data", f"{path} needs pyarrow for Zstandard"):
-        import pyarrow as pa
-    return pa.CompressedInputStream(path.open("rb"), "zstd")
-
-
+READ_ERRORS = (OSError, EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError)
+# Some public corpora are compressed with `zstd --long=31`, which is refused by default.
+_LONG_WINDOWS: Any = {zstd.DecompressionParameter.window_log_max: 31}
 DECOMPRESSORS: dict[bytes, Callable[[Path], Any]] = {
     rb"\x1f\x8b\x08": gzip.open,
     rb"BZh[1-9](1AY&SY|\x17rE8P)": bz2.open,
     rb"\xfd7zXZ\x00": lzma.open,
     # The second signature begins a frame to be skipped, which `pzstd` writes first.
-    rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18": _open_zstandard,
+    rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18": partial(
+        zstd.open, options=_LONG_WINDOWS
+    ),
 }
+
+
+def open_decompressed(path: Path) -> Any:
+    """Opens a file as bytes. Opening and reading may raise one of `READ_ERRORS`."""
+    with path.open("rb") as file:
+        head = file.read(16)
+    openers = [x for key, x in DECOMPRESSORS.items() if re.match(key, head)]
+    return openers[0](path) if openers else path.open("rb")
 
 
 class _Utf8Stream(io.RawIOBase):
@@ -82,19 +83,8 @@ def open_stream(path: Path) -> Iterator[io.BufferedReader]:
     Raises:
         DataError: If the file cannot be read, also while the `with` block reads it.
     """
-    with as_data_error(f"{path} cannot be read", READ_ERRORS):
-        with path.open("rb") as file:
-            head = file.read(16)
-        openers = [x for key, x in DECOMPRESSORS.items() if re.match(key, head)]
-        with openers[0](path) if openers else path.open("rb") as source:
-            try:
-                yield io.BufferedReader(_Utf8Stream(source, path), 2**16)
-            except OSError as error:
-                # Zstandard reads windows of up to 128 MiB, and pyarrow cannot raise
-                # that.
-                if "Frame requires too much memory" not in str(error):
-                    raise
-                raise DataError(
-                    f"{path} was compressed with a window that is too long: compress "
-                    "it again, as with `zstd -dc --long=31 OLD | zstd -o NEW`"
-                ) from None
+    with (
+        as_data_error(f"{path} cannot be read", READ_ERRORS),
+        open_decompressed(path) as source,
+    ):
+        yield io.BufferedReader(_Utf8Stream(source, path), 2**16)

@@ -15,14 +15,11 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-import pyarrow as pa
-
 from diamond.runtime.core.data.dataset import fold_name
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
-from diamond.runtime.core.data.readers.streams import ENCODINGS
+from diamond.runtime.core.data.readers.streams import ENCODINGS, open_decompressed
 from diamond.runtime.failures import DataError
 
-COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".zst": "zstd"}
 SEPARATORS = ",;\t|"
 # A file whose only column is free text is parsed with this control character as its
 # separator. Ordinary text does not contain it, so each line stays one value even if it
@@ -153,8 +150,7 @@ def read_text(path: Path, encoding: str = "utf-8") -> Iterator[bytes]:
 
 def _read_chunks(path: Path, encoding: str) -> Iterator[bytes]:
     decoder = codecs.getincrementaldecoder(encoding)()
-    compression = COMPRESSIONS.get(path.suffix.lower())
-    with path.open("rb") as raw, pa.input_stream(raw, compression) as file:
+    with open_decompressed(path) as file:
         try:
             while chunk := file.read(CHUNK_BYTES):
                 yield chunk if encoding == "utf-8" else decoder.decode(chunk).encode()

@@ -24,6 +24,7 @@ from diamond.runtime.base.storage.caches.rule import Stamp, stamp_sources
 from diamond.runtime.core.data.dataset import LogFn, no_log
 from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.paths import find_files, stat_file
+from diamond.runtime.core.data.readers import streams
 from diamond.runtime.core.data.sampling import Integers
 from diamond.runtime.extensions.tables.files import foreign, translation
 from diamond.runtime.extensions.tables.files.cells import (
@@ -36,7 +37,6 @@ from diamond.runtime.extensions.tables.files.convert import (
     open_text,
 )
 from diamond.runtime.extensions.tables.files.dialect import (
-    COMPRESSIONS,
     Dialect,
     Hints,
     check_width,
@@ -57,7 +57,14 @@ from diamond.runtime.extensions.tables.files.text import (
 )
 from diamond.runtime.failures import DataError, as_data_error
 
-READ_ERRORS = (OSError, ValueError, KeyError, MemoryError, pa.ArrowException)
+READ_ERRORS = (
+    *streams.READ_ERRORS,
+    ValueError,
+    KeyError,
+    MemoryError,
+    pa.ArrowException,
+)
+COMPRESSIONS = ".gz", ".bz2", ".zst"
 # Hive-style partitioning: every row in `hospital=3/part-0.parquet` has `hospital` 3.
 PARTITION_DIR = re.compile(r"([^=]+)=(.*)")
 # Spark writes this in a directory's name for a missing value.

@@ -14,6 +14,7 @@ from diamond.runtime.core.data.corpus.open import open_text
 from diamond.runtime.core.data.old_formats import find_rules
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.paths import find_files
+from diamond.runtime.core.data.readers.streams import open_stream
 from tests.helpers.texts import list_tokens
 
 END = 0
@@ -113,11 +114,11 @@ def test_a_file_that_ends_in_zeros_is_named(tmp_path, read):
     assert "a.bin ends in" in notes[0]
 
 
-def test_a_long_window_of_zstandard_has_a_way_out(tmp_path, read):
+def test_zstandard_may_have_a_long_window(tmp_path):
     # This frame asks for a window of 2 GiB, and has one raw block.
     (tmp_path / "a.zst").write_bytes(b"\x28\xb5\x2f\xfd\x00\xa8\x09\x00\x00a")
-    with pytest.raises(DataError, match="--long=31"):
-        read("a.zst")
+    with open_stream(tmp_path / "a.zst") as stream:
+        assert stream.read() == b"a"
 
 
 def test_braces_list_names_that_must_all_exist(tmp_path):
