@@ -63,7 +63,6 @@ from diamond.runtime.base.processes.launched import LAUNCHED
 from diamond.runtime.base.processes.peers import fail_together
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.notes import pass_warnings
-from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.core.data.dataset import Batch, Dataset, Fingerprint
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.python.user_data import (
@@ -89,7 +88,7 @@ from diamond.runtime.devices import (
     request_virtual_devices,
     resume_precision,
 )
-from diamond.runtime.failures import RunInterruptedError
+from diamond.runtime.failures import DEFAULT_HEARTBEAT_SECONDS, RunInterruptedError
 
 _note_warnings = pass_warnings(lambda note: warn_user(note.message))
 

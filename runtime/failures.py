@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from diamond.compiler.plan import Plan
     from diamond.dsl.vocabulary.scheme import Scheme
 
+# A peer counts as lost once it has given no sign of life for this long.
+DEFAULT_HEARTBEAT_SECONDS = 30
+
 
 # No `Error` suffix: `diamond.run` documents this name, and user code catches it.
 class Failure(Exception):

@@ -96,6 +96,11 @@ def test_no_arrow_points_back(name):
         assert not strange, path
 
 
+def test_the_python_api_does_not_import_the_command_line():
+    for path in (ROOT / "diamond").glob("*.py"):
+        assert not [x for x in modules_of(path) if ".runtime.cli" in x], path
+
+
 def find_entry(module, folder):
     """Returns the entry of `LAYERS` that has a module, or None outside the folder."""
     path = module.removeprefix("diamond.").replace(".", "/")

@@ -20,6 +20,7 @@ from diamond.runtime.base.storage.visibility import is_listed
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.cli import project
 from diamond.runtime.cli.output import print_note
+from diamond.runtime.failures import DEFAULT_HEARTBEAT_SECONDS
 
 
 class LocalPath(click.Path):
@@ -159,7 +160,6 @@ data_root = click.option(
 )
 
 DEFAULT_RESTARTS = 3
-DEFAULT_HEARTBEAT_SECONDS = 30
 
 heartbeat = click.option(
     "--heartbeat",

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from diamond.runtime.actors.messages import Message, RawMessage
-from diamond.runtime.cli.options import DEFAULT_HEARTBEAT_SECONDS
+from diamond.runtime.failures import DEFAULT_HEARTBEAT_SECONDS
 from diamond.runtime.federation.network.site import Connection, enroll
 from tests.helpers.site_servers import allow, serving
 
