@@ -143,6 +143,10 @@ def copy_release(
         archives.unpack(name, tmp_path)
         shutil.copy(archives.HERE / "points.npz", tmp_path)
         monkeypatch.chdir(tmp_path)
+        if name == "322861fb":  # Its user has to take the changelog's upgrade steps.
+            text = Path("tiny.diamond").read_text().replace("law", "distribution")
+            text = text.replace("momentum = 1.0", "momentum = 0.999999999")
+            Path("tiny.diamond").write_text(text)
         if Path("plugin.py").exists():
             runpy.run_path("plugin.py")
         return json.loads(Path("expected.json").read_text())

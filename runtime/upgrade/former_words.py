@@ -5,13 +5,11 @@ import re
 from diamond.dsl.load import load_stored
 from diamond.dsl.vocabulary.scheme import Scheme
 
-# Each pattern's group is the beginning of a term, up to the argument that is replaced.
+# Each pattern's group is what precedes the argument that is replaced.
 _REPLACEMENTS = {
     r"(\bdelays\([^()]*)\blaw = ": "distribution = ",
     # A momentum of 1 is out of range. This one is the same number in fp32.
-    r"(\b(?:bmuf|dgc|nesterov|slowmo)\([^()]*)\bmomentum = 1(?:\.0)?(?=[,)\s])": (
-        "momentum = 0.999999999"
-    ),
+    r"([(,]\s*)momentum = 1(?:\.0)?(?=[,)\s])": "momentum = 0.999999999",
 }
 
 

@@ -44,10 +44,7 @@ def read_values(scheme, out):
 def record(folder):
     file = folder / "tiny.diamond"
     scheme = diamond.load(file)
-    expected = {"fingerprint": None}
-    fingerprint = diamond.open_data(scheme, DATA).fingerprint
-    if not hasattr(fingerprint, "digests"):
-        expected["fingerprint"] = fingerprint()
+    expected = {}
     with tempfile.TemporaryDirectory() as scratch:
         out = Path(scratch) / "run"
         expected["stored"] = read_values(scheme, out)

@@ -16,7 +16,7 @@ TWO = "mesh { a = 2 }\nreplicas over a { consistency = %s }"
         (TWO % "asynchronous(delays = delays(law = geometric))", "n='geometric'"),
         (TWO % "local(every = 2, outer = slowmo(momentum = 1.0))", "m=0.999999999"),
         (TWO % "local(every = 2, outer = bmuf(momentum = 1, lr = 1))", "m=0.999999999"),
-        ("train { optimizer = sgd(lr = 0.1, momentum = 1.0) }", "'momentum', 1.0"),
+        ("train { optimizer = sgd(lr = 0.1, momentum = 1.0) }", "0.999999999"),
         ("train { optimizer = adamw(lr = 0.1, weight_decay = -0.01) }", "-0.01"),
         ("train { optimizer = sgd(lr = cosine(peak = 0.1, end = -0.01)) }", "-0.01"),
         ("model transformer { expansion = 2000 }", "expansion=2000"),

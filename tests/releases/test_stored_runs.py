@@ -90,8 +90,7 @@ def test_resume(expected):
 def test_the_fingerprint_is_that_of_the_first_release(copy_release):
     expected = copy_release("322861fb")
     data = diamond.open_data(diamond.load("tiny.diamond"))
-    with pytest.warns(DeprecationWarning, match="use `fingerprint.digests`"):
-        assert data.fingerprint() == expected["fingerprint"]
+    assert data.fingerprint.legacy_digest() == expected["fingerprint"]
 
 
 def test_a_new_legality_rule_locks_no_stored_run(copy_release, monkeypatch):

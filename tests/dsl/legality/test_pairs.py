@@ -233,7 +233,9 @@ def test_an_unknown_optimizer_is_unknown_and_no_more() -> None:
     assert errors(scheme) == ["D023"]
 
 
-@pytest.mark.parametrize(("momentum", "warns"), [(0.75, False), (0.8, True), (1, True)])
+@pytest.mark.parametrize(
+    ("momentum", "warns"), [(0.75, False), (0.8, True), (0.99, True)]
+)
 def test_a_ring_warns_of_much_outer_momentum(momentum: float, warns: bool) -> None:
     _, warnings = load_text(f"""
         mesh {{ a = 4 }}

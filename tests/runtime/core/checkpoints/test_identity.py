@@ -187,8 +187,8 @@ def test_a_file_that_changed_is_named():
         check_identity(saved, describe_run(SCHEME, "mesh", after))
     head, _, tail = str(error.value).splitlines()
     assert head == "`y.npy` has changed since this run began:"
-    assert tail.startswith("resume with the original data, or choose another output")
-    assert tail.endswith("directory with --out")
+    assert tail.startswith("resume with the original data, choose another output")
+    assert "or accept the change with --change" in tail
 
 
 def test_other_versions_are_told():
