@@ -73,7 +73,8 @@ def resize(text, context, steps):
     """Returns a scheme of 2 steps on rows of 8 tokens with other figures."""
     assert "context = 8" in text and "steps = 2" in text
     text = text.replace("context = 8", f"context = {context}")
-    return text.replace("; steps = 2", f"; steps = {steps}")
+    allow = "; allow = [new_split]" * (context != 8)
+    return text.replace("; steps = 2", f"; steps = {steps}{allow}")
 
 
 @pytest.fixture
@@ -128,10 +129,12 @@ def test_replicas_equal_the_mesh_and_may_go_back(tmp_path, monkeypatch):
     study.coordinator.notes.clear()
     study.serve()
     assert [site.result(PATIENCE).steps for site in sites] == [4, 4]
+    study.text = resize(first, 16, steps=6).replace("; allow = [new_split]", "")
+    with pytest.raises(SetupError, match="split anew"):
+        study.serve(may_change=True)
     study.text = resize(first, 16, steps=6)
     study.coordinator.notes.clear()
     study.train(may_change=True)
-    assert study.coordinator.count("held-out text is drawn anew")
     assert_like_mesh([first, second, study.text], tmp_path / "all", study.run_dir)
 
 
@@ -156,7 +159,7 @@ def test_a_second_round_on_a_hub_model_has_longer_chats(layout, tmp_path, monkey
         shutil.rmtree(group.site_dir(1))
         del group.invitations[1]
         group.text = group.text.replace("context = 8", "context = 16")
-        group.text = group.text.replace("steps = 2", "steps = 4")
+        group.text = group.text.replace("steps = 2", "steps = 4; allow = [new_split]")
         group.coordinator.notes.clear()
         assert group.train(may_change=True).steps == 4
     assert [x["step"] for x in list_changes(group.run_dir)] == [2]
@@ -167,7 +170,8 @@ def test_a_second_round_on_a_hub_model_has_longer_chats(layout, tmp_path, monkey
 
 @pytest.mark.slow
 def test_a_branch_in_epochs_has_longer_rows(tmp_path, monkeypatch):
-    group = open_group(tmp_path, monkeypatch, "adapt = lora; steps = 0.25 epochs")
+    train = "adapt = lora; steps = 0.25 epochs; allow = [new_split]"
+    group = open_group(tmp_path, monkeypatch, train)
     group.text = " ".join(x for x in group.text.split(" ") if x)
     assert group.train().steps == 2
     folders = [group.run_dir, group.site_dir(0), group.site_dir(1)]
