@@ -28,6 +28,7 @@ def test_a_fresh_script_writes_a_scheme_without_jax():
         "import builtins, diamond, sys\n"
         "Scheme('a', Mlp(), replicas=(Replicas('a', AUTO),)), SchemeError, Diagnostic\n"
         "assert compile is builtins.compile\n"
+        "assert diamond.runtime.failures.DataError\n"
         "assert 'jax' not in sys.modules\n"
     )
     subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT)

@@ -184,7 +184,8 @@ class Transformer(Term):
     heads: int = arg("number of attention (query) heads", default=4, minimum=1)
     context: int = arg("sequence length, in tokens", default=128, minimum=1)
     expansion: float = arg(
-        "hidden width of the feed-forward block, in multiples of `width`",
+        "hidden width of the feed-forward block, in multiples of `width`; a new "
+        "scheme may have up to 1,000",
         default=4.0,
         minimum=0.0,
         maximum=1e9,

@@ -10,6 +10,7 @@ from pathlib import Path
 from diamond.dsl.diagnostics.wording import escape_text
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.storage.sites import peek_at_record
+from diamond.runtime.upgrade.former_words import update_words
 
 
 def peek_at_scheme(run_dir: Path) -> str | None:
@@ -22,4 +23,4 @@ def peek_at_scheme(run_dir: Path) -> str | None:
     if not isinstance(text, str):
         return None
     # A run's files are untrusted, and this text goes to a terminal.
-    return "\n".join(map(escape_text, text.split("\n")))
+    return "\n".join(map(escape_text, update_words(text).split("\n")))

@@ -25,6 +25,16 @@ def update_words(text: str) -> str:
     return text
 
 
+def restore_ones(text: str) -> str:
+    """Undoes the replacement of a momentum of 1, in a text that journals have hashed.
+
+    Example:
+        >>> restore_ones("Range(low=0.5, high=0.999999999)")
+        'Range(low=0.5, high=1.0)'
+    """
+    return re.sub(r"\b0\.999999999\b", "1.0", text)
+
+
 def load_former(text: str, name: str = "<text>") -> Scheme:
     """Like `load_stored`, for a scheme that any release has stored."""
     return load_stored(update_words(text), name)

@@ -26,3 +26,15 @@ def test_only_a_stored_scheme_has_a_former_form(stored, meaning):
     assert meaning in repr(read_saved_scheme({"scheme": stored}, Path()))
     with pytest.raises(diamond.SchemeError, match=r"D02[18]"):
         diamond.loads(stored)
+
+
+@pytest.mark.slow
+def test_a_sweep_up_to_a_momentum_of_1_keeps_its_journal(tmp_path, call_json):
+    (tmp_path / "s.diamond").write_text("""
+        model mlp { width = 2; layers = 1 }; data digits { batch = 8 }
+        train { optimizer = sgd(lr = 0.1, momentum = 0.999999999); steps = 2 }
+        vary { train.optimizer.momentum = 0.5 .. 0.999999999 }""")
+    options = f"--out={tmp_path}", "--trials=1", "--format=json"
+    call_json("sweep", tmp_path / "s.diamond", *options)
+    # Release 0.7.0 gives the sweep this name, with 1.0 for both numbers.
+    assert (tmp_path / "s-beaada/journal.jsonl").exists()

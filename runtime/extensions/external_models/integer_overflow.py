@@ -1,11 +1,11 @@
 """Finds integers that PyTorch would compute in 64 bits, and that overflow JAX's 32.
 
-The part of the loss that depends only on the integers of the first batch and of the
-model's buffers is computed in both widths. Its results are compared where the rest of
+The part of the loss that depends only on the first batch and on the model's buffers is
+computed in both widths. Its results are compared where the rest of
 the loss takes them over, since an overflow before `% 1024` changes nothing.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -17,6 +17,7 @@ from diamond.runtime.base.console.hazards import note_hazard
 from diamond.runtime.core.tasks.tracing import trace_model_state
 
 _GROWING = {"mul", "shift_left", "integer_pow", "dot_general", "reduce_prod"}
+_DTYPES = np.int32, np.int16, np.int8, np.uint8, bool, np.float32
 _CALLS = {"jit", "closed_call", "custom_jvp_call", "custom_vjp_call", "checkpoint"}
 # Larger arrays, such as the masks of attention, would take long and are no hashes.
 MAX_VALUES = 2**22
@@ -36,7 +37,7 @@ def check_overflow(task: Task, read_batch: Callable[[], Any]) -> None:
     batch, state = read_batch(), trace_model_state(task)
     jaxpr = jax.make_jaxpr(task.loss)(state, batch)
     growing = (x for x in iter_equations(jaxpr) if x.primitive.name in _GROWING)
-    if not any(_is_integer(x.outvars[0].aval) for x in growing):
+    if not any(getattr(x.outvars[0].aval, "dtype", None) == np.int32 for x in growing):
         return
     buffers = task.variables.init(jax.random.key(0)) if task.variables else {}
     by_path = dict(jax.tree.leaves_with_path(buffers))
@@ -51,12 +52,12 @@ def check_overflow(task: Task, read_batch: Callable[[], Any]) -> None:
         )
 
 
-def _is_integer(x: Any) -> bool:
-    return getattr(x, "dtype", None) in (np.int32, np.int16, np.int8, np.uint8, bool)
+def _is_followed(x: Any) -> bool:
+    return getattr(x, "dtype", None) in _DTYPES and x.size <= MAX_VALUES
 
 
 def _pair_up(x: Any) -> _Pair | None:
-    if not _is_integer(x):
+    if not _is_followed(x):
         return None
     x = np.asarray(x)
     return _Pair(x, x.astype(np.int64) if x.dtype == np.int32 else x)
@@ -78,33 +79,36 @@ def _evaluate(
         operands = [*map(read, equation.invars)]
         pairs = [x for x in operands if x is not None]
         bodies, results = [*iter_inner_jaxprs(equation)], equation.outvars
-        is_small = all(
-            _is_integer(x.aval) and x.aval.size <= MAX_VALUES for x in results
-        )
+        is_followed = all(_is_followed(x.aval) for x in results) and not bodies
         if equation.primitive.name in _CALLS:
             found = _evaluate(bodies[0], operands, differences)
             known.update(zip(results, found, strict=True))
-        elif is_small and len(pairs) == len(operands) and not bodies:
-            known.update(zip(results, _bind(equation, pairs), strict=True))
-        else:
-            differences += [not np.array_equal(*pair) for pair in pairs]
+            continue
+        is_followed &= len(pairs) == len(operands) and not equation.effects
+        has_floats = is_followed and any(x.aval.dtype == np.float32 for x in results)
+        if has_floats or not is_followed:
+            differences += [
+                x.wide is not x.narrow and (x.wide != x.narrow).any() for x in pairs
+            ]
+        if is_followed:
+            known.update(zip(results, _bind(equation, pairs, has_floats), strict=True))
     return [*map(read, jaxpr.outvars)]
 
 
-def _bind(equation: Any, operands: Sequence[_Pair]) -> list[_Pair]:
-    """Computes an equation in both widths."""
-    primitive, params = equation.primitive, equation.params
-    narrow = primitive.bind(*(x.narrow for x in operands), **params)
-    widened = {
-        name: np.dtype(np.int64)
-        for name, x in params.items()
-        if isinstance(x, np.dtype) and x == np.int32
-    }
-    with jax.enable_x64():
-        wide = primitive.bind(*(x.wide for x in operands), **params | widened)
-    pairs = (
-        zip(narrow, wide, strict=True)
-        if primitive.multiple_results
-        else [(narrow, wide)]
-    )
-    return [_Pair(np.asarray(x), np.asarray(y)) for x, y in pairs]
+def _bind(equation: Any, operands: Sequence[_Pair], has_floats: bool) -> list[_Pair]:
+    """Computes an equation in both widths, or only once if its results are floats."""
+
+    def bind(arrays: Iterable[Any], params: dict[str, Any]) -> list[Any]:
+        results = equation.primitive.bind(*arrays, **equation.params | params)
+        return [*map(np.asarray, jax.tree.leaves(results))]
+
+    wide = narrow = bind((x.narrow for x in operands), {})
+    if not has_floats:
+        widened = {
+            name: np.dtype(np.int64)
+            for name, x in equation.params.items()
+            if isinstance(x, np.dtype) and x == np.int32
+        }
+        with jax.enable_x64():
+            wide = bind((x.wide for x in operands), widened)
+    return [*map(_Pair, narrow, wide)]

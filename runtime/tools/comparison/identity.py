@@ -27,6 +27,7 @@ from diamond.runtime.upgrade.former_defaults import (
     omit_former_defaults,
     state_former_defaults,
 )
+from diamond.runtime.upgrade.former_words import restore_ones
 
 # A larger file is known by its size and time of change, as reading it takes too long.
 MAX_HASHED_BYTES = 2**30
@@ -96,7 +97,7 @@ def identify_training(
 
     def hash_with(versions: object, code: object) -> str:
         text = json.dumps([run["fields"], versions, *facts, *inputs, code])
-        digest = hashlib.sha256(text.encode()).hexdigest()[:32]
+        digest = hashlib.sha256(restore_ones(text).encode()).hexdigest()[:32]
         # Processes differ if each holds the files of its own site.
         return "".join(dict.fromkeys(session.peers.all_gather(digest)))
 

@@ -70,6 +70,7 @@ from diamond.runtime.tools.sweeps.programs import Programs
 from diamond.runtime.tools.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.tools.sweeps.trial import Trial
 from diamond.runtime.upgrade.former_defaults import LAST_FORMAT, state_former_defaults
+from diamond.runtime.upgrade.former_words import restore_ones
 
 if TYPE_CHECKING:
     from diamond.runtime.tools.sweeps.proposals import Proposer
@@ -223,7 +224,7 @@ class Search(Standings):
         parts += [subject.domains, _hash_listed_files(subject.domains, root)]
 
         def extend(digest: str) -> str:
-            text = json.dumps([digest, *parts], default=repr)
+            text = restore_ones(json.dumps([digest, *parts], default=repr))
             return hashlib.sha256(text.encode()).hexdigest()
 
         identity = TrainingIdentity(

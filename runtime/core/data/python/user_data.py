@@ -450,10 +450,11 @@ def _check_rounding(arrays: Mapping[str, Any]) -> list[str]:
             continue
         # Each column is judged separately, since the matrix may come from a data frame.
         with np.errstate(all="ignore"):
-            errors = np.abs(array - array.astype(np.float32)).max(axis=0)
-            # Quartiles are not misled by a 0 that stands for a missing time.
+            errors = np.abs(array - array.astype(np.float32))
+            # Quartiles are not misled by outliers, such as a 0 for a missing time.
+            typical = np.percentile(errors, 75, axis=0)
             spreads = np.subtract(*np.percentile(array, [75, 25], axis=0))
-        is_blurred = ((errors > MAX_ROUNDING * spreads) & (spreads > 0)).any()
+        is_blurred = ((typical > MAX_ROUNDING * spreads) & (spreads > 0)).any()
         if is_blurred or (errors >= 1).any():
             warn_user(
                 f"`{name}` has large numbers, such as times or ids, that float32 "

@@ -14,8 +14,9 @@ checkpoint as if it resumed, and only reads the other run's directory.
 import dataclasses
 import hashlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from fractions import Fraction
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -186,8 +187,8 @@ class Start:
         was, now = (x.get("fields", {}) for x in (self.saved, self.current))
         if places:
             is_moved = places.has_new_split
-        elif (fraction := now.get(HELD_OUT_KEY, "0")) not in ("0", "0.0", "False"):
-            is_moved = has_other_contents or fraction != was.get(HELD_OUT_KEY)
+        elif fraction := _read_held_out(now):
+            is_moved = has_other_contents or fraction > _read_held_out(was)
         elif has_other_contents or any(
             was.get(x) != now.get(x) for x in ("data", "model")
         ):
@@ -208,6 +209,11 @@ class Start:
             if self.restarts_comparison:
                 record[RESTARTS_COMPARISON] = True
             log.write(record)
+
+
+def _read_held_out(fields: Mapping[str, str]) -> Fraction:
+    """Returns the share that `diamond.dataset` held out, which may be any `Real`."""
+    return Fraction(fields.get(HELD_OUT_KEY, "0").replace("False", "0"))
 
 
 def find_length_problem(

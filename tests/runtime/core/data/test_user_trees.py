@@ -242,6 +242,7 @@ def test_missing_values_are_announced():
         (1.7e9 + np.arange(4) / 3, "fp32", 1, 1),
         (1.7e9 + np.arange(4), "fp64", 1, 0),
         (1.7e9 * np.arange(4) + 1, "fp32", 1, 0),
+        (np.array([1e9 + 9, *range(9)]), "fp32", 1, 0),
         (1.7e6 * np.arange(4) + 0.1, "fp32", 0, 0),
         (np.array([0, *(1.7e9 + 99 * np.arange(9))]), "fp32", 1, 1),
     ],

@@ -189,7 +189,8 @@ def test_a_dataset_from_python_is_not_split_anew_unasked(tmp_path):
         with pytest.raises(diamond.Failure, match="split anew"):
             train(num_rows, "steps = 2", held_out)
     assert train(12, "steps = 2; allow = [new_split]").steps == 2
-    assert train(8, "steps = 3", held_out=False).steps == 3
+    assert train(12, "steps = 3", held_out=0.1).steps == 3
+    assert train(8, "steps = 4", held_out=False).steps == 4
 
 
 def test_a_table_with_a_further_file_is_not_split_anew_unasked(tmp_path):
