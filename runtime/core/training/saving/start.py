@@ -342,7 +342,8 @@ def find_start(
         # After added files, the rest of an epoch is just the text that is new.
         if start.has_other_contents and (not places or places.has_lost_place):
             _check_second_round(start, schedule, batch_size)
-    if start.has_other_contents:  # The user has accepted that files were edited.
+    if start.has_other_contents and (step or 0) < schedule.total_steps:
+        # The user has accepted that files were edited.
         store.peers.run_on_first(store.forget_checksums)
     store.load_checksums()
     if loader := store.fingerprint.loader:

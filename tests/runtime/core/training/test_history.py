@@ -70,10 +70,10 @@ def test_a_refused_run_leaves_the_directory_as_it_was(train, tmp_path):
         train("train.steps=40", "train.stop=patience")
     assert read_files(tmp_path / "run") == before
     write_table(tmp_path)
-    unscaled = "data.scale=none"
-    train(unscaled, change=True)  # With nothing left to train, the model stays the old.
+    unscaled = "data.scale=none", "train.allow=[new_inputs]"
+    train(*unscaled, change=True)  # With no step left, the model stays the old.
     assert read_files(tmp_path / "run") == before
-    train(unscaled, "train.steps=25", change=True)
+    train(*unscaled, "train.steps=25", change=True)
     inputs = tmp_path / "run" / "inputs.json"
     assert inputs.read_bytes() != before[inputs]
     assert read_status(tmp_path / "run").steps == 25
