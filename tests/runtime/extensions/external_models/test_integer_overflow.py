@@ -26,7 +26,12 @@ class Hashing(torch.nn.Module):
     [
         (lambda a, b, _: (((a * 31 + b) * 31 + a) * 31 + b) % 1000, 10**6, True),
         (lambda a, b, _: ((a * 1_000_003) >> 24) & 1023, 10**6, True),
-        (lambda a, b, products: products.sum(1) % 1000, 10**6, True),
+        pytest.param(
+            lambda a, b, products: products.sum(1) % 1000,
+            10**6,
+            True,
+            marks=pytest.mark.sample,
+        ),
         (lambda a, b, _: (a * 1.5).long() * 1_000_000_007 % 1000, 30, True),
         (lambda a, b, _: (a * 1_000_003 + b) % 1024, 10**6, False),
         (lambda a, b, _: (a * 86_400 + b * 3600) // 3600 % 168, 24, False),
