@@ -60,7 +60,8 @@ def values(field: Field) -> st.SearchStrategy[Any]:
         one = members(spec.family)
         return one if field.item_field is None else st.lists(one, max_size=3).map(tuple)
     if spec.choices:
-        return st.sampled_from(spec.choices)
+        one, is_scalar = st.sampled_from(spec.choices), str in field.scalar_types
+        return one if is_scalar else st.lists(one, max_size=3).map(tuple)
     if field.item_field is not None:
         sizes = (0, 3) if spec.length is None else (spec.length, spec.length)
         items = values(field.item_field)
