@@ -33,7 +33,7 @@ REWRITING = r"write `([^`]+)`(?: without quotes|, or `include .*)?"
 # call without the arguments that the user gave it. Pasting that call would delete those
 # arguments, so their codes are not listed.
 REWRITTEN_CODES = frozenset(
-    {"D006", "D007", "D009", "D010", "D013", "D023", "D024", "D031", "D039"} | {"D190"}
+    {"D006", "D007", "D009", "D010", "D013", "D023", "D024", "D031", "D039", "D190"}
 )
 OTHER_VALUE = r"(?:use|write) `((\w+) = [^`]+)`(?: in `\w+`)?(?:, .*)?"
 # This matches advice that was shortened, or that leaves a part for the user to fill in.

@@ -1,4 +1,9 @@
-"""Defines the dataset of a corpus, whose examples are windows of consecutive tokens."""
+"""Defines the dataset of a corpus, whose examples are windows of consecutive tokens.
+
+Each source is one long sequence of tokens, and nothing is cut in advance. For a step,
+an `Order` names a source and a start for each row, and only those windows are read.
+The held-out windows are spread evenly over their texts, and are the same every time.
+"""
 
 import dataclasses
 import functools

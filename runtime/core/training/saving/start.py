@@ -126,9 +126,13 @@ class Start:
         )
 
     @property
+    def _changed_names(self) -> list[str]:
+        return [line.partition(": saved ")[0] for line in self.changes]
+
+    @property
     def may_move_exchanges(self) -> bool:
         """Whether the changes may have replicas exchange at other steps than before."""
-        names = [line.partition(": saved ")[0] for line in self.changes]
+        names = self._changed_names
         if identity.OPTIMIZER_FIELD in names and find_adaptive_period(
             self.saved_scheme
         ):
@@ -174,7 +178,7 @@ class Start:
     @property
     def has_other_contents(self) -> bool:
         """Whether the contents of the data are among the changes."""
-        return any(CONTENTS_KEY in x.partition(": saved ")[0] for x in self.changes)
+        return any(CONTENTS_KEY in name for name in self._changed_names)
 
     def check_split(self, places: TextPlaces | None = None) -> None:
         """Refuses changes after which examples that were trained on could be held out.
