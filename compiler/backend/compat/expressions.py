@@ -19,13 +19,8 @@ from jax.extend import core
 from jax.extend.core import Jaxpr
 from numpy.typing import NDArray
 
-from diamond.compiler.backend.compat.jaxprs import is_var
+from diamond.compiler.backend.compat.jaxprs import CALL_PRIMITIVES, is_var
 
-# These primitives only call their jaxpr.
-_CALLS = {
-    *("jit", "closed_call", "checkpoint", "remat2"),
-    *("custom_jvp_call", "custom_vjp_call"),
-}
 # These return their operand, unless the result has another shape or type.
 _COPIES = {
     *("convert_element_type", "broadcast_in_dim", "copy", "stage"),
@@ -126,7 +121,7 @@ def _read_equation(equation: core.JaxprEqn, operands: list[_Node]) -> list[_Node
             bodies += inner
         elif key not in _IDLE_PARAMETERS and (text := _format_parameter(value)):
             settings.append(f"{key}={text}")
-    if name in _CALLS:
+    if name in CALL_PRIMITIVES:
         return _read_call(bodies[0], operands)
     node = _Node(
         " ".join([name, *settings, *types]), [*operands, *map(_read_function, bodies)]

@@ -8,6 +8,12 @@ import jax
 from jax.extend import core
 from jax.interpreters.partial_eval import dce_jaxpr as dce_jaxpr
 
+# These primitives only call their jaxpr.
+CALL_PRIMITIVES = {
+    *("jit", "closed_call", "checkpoint", "remat2"),
+    *("custom_jvp_call", "custom_vjp_call"),
+}
+
 
 def iter_inner_jaxprs(equation: core.JaxprEqn) -> Iterator[core.Jaxpr]:
     """Yields an equation's sub-jaxprs, such as a `scan` body or `cond` branches.

@@ -1,8 +1,8 @@
 """Finds integers that PyTorch would compute in 64 bits, and that overflow JAX's 32.
 
 The part of the loss that depends only on the first batch and on the model's buffers is
-computed in both widths. Its results are compared where the rest of
-the loss takes them over, since an overflow before `% 1024` changes nothing.
+computed in both widths. Its results are compared where the rest of the loss takes them
+over, since an overflow before `% 1024` changes nothing.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -12,13 +12,13 @@ import jax
 import numpy as np
 
 from diamond.compiler.backend.compat import is_var, iter_equations, iter_inner_jaxprs
+from diamond.compiler.backend.compat.jaxprs import CALL_PRIMITIVES
 from diamond.compiler.step.task import Task
 from diamond.runtime.base.console.hazards import note_hazard
 from diamond.runtime.core.tasks.tracing import trace_model_state
 
 _GROWING = {"mul", "shift_left", "integer_pow", "dot_general", "reduce_prod"}
 _DTYPES = np.int32, np.int16, np.int8, np.uint8, bool, np.float32
-_CALLS = {"jit", "closed_call", "custom_jvp_call", "custom_vjp_call", "checkpoint"}
 # Larger arrays, such as the masks of attention, would take long and are no hashes.
 MAX_VALUES = 2**22
 
@@ -80,7 +80,7 @@ def _evaluate(
         pairs = [x for x in operands if x is not None]
         bodies, results = [*iter_inner_jaxprs(equation)], equation.outvars
         is_followed = all(_is_followed(x.aval) for x in results) and not bodies
-        if equation.primitive.name in _CALLS:
+        if equation.primitive.name in CALL_PRIMITIVES:
             found = _evaluate(bodies[0], operands, differences)
             known.update(zip(results, found, strict=True))
             continue
