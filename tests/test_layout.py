@@ -28,7 +28,7 @@ LAYERS = {
         step step/offload passes cost program actors
     """,
     "runtime": """
-        upgrade failures base/system base/storage base/console gpus devices
+        failures base/system base/storage base/console gpus devices
             base/targets base/processes base/run_storage base/weights base/supervisor
         core/data core/models core/reference core/tasks core/checkpoints core/training
         extensions/buckets extensions/external_models extensions/tables
@@ -47,6 +47,7 @@ LAYERS = {
         fused_update collector random_bits vectorize labels
     """,
 }
+UPGRADE = "runtime/upgrade"
 HEAVY = {"jax", "jaxlib", "numpy", "flax", "optax", "orbax", "rich", "sklearn"}
 
 
@@ -104,7 +105,8 @@ def test_the_python_api_does_not_import_the_command_line():
 def find_entry(module, folder):
     """Returns the entry of `LAYERS` that has a module, or None outside the folder."""
     path = module.removeprefix("diamond.").replace(".", "/")
-    if not path.startswith(f"{folder}/"):
+    # Each migration stands beside what it migrates, so that folder is no layer.
+    if not path.startswith(f"{folder}/") or path.startswith(UPGRADE):
         return None
     parts = path.removeprefix(f"{folder}/").split("/")
     inner = "/".join(parts[:2])
@@ -117,6 +119,8 @@ def test_no_arrow_points_back_inside_a_folder(folder):
     for path in (ROOT / folder).rglob("*.py"):
         entry = find_entry(_module_of(path), folder)
         imported = {find_entry(x, folder) for x in modules_of(path)} - {None}
+        if path.is_relative_to(ROOT / UPGRADE):
+            continue
         # A folder that only gathers a layer has nothing but its docstring.
         if path.name == "__init__.py" and entry not in order:
             assert entry is None or not imported, path
@@ -142,6 +146,27 @@ def test_no_files_import_each_other_in_a_circle():
 def _module_of(path):
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(part for part in parts if part != "__init__")
+
+
+def test_only_the_migrations_name_an_earlier_format():
+    numbered = re.compile(
+        r"(?i)(?<![a-z])formats?[ _](up to )?\d\b"
+        r"|\b(release|diamond|diamondc)s? (up to )?0\.\d\.\d"
+        r"|\b(before|of) versions? \d\b(?!\.)"
+        r"|\bLAST_FORMAT\b|\bbegan_by\b"
+        r"|(\.format|\bbegan_in|\[.format.\]) ([<>=!]=?|(not )?in) \(?\d"
+    )
+    files = [path for name in ORDER for path in (ROOT / name).rglob("*.py")]
+    found = {
+        path.relative_to(ROOT).as_posix()
+        for path in (*files, *(ROOT / "diamond").glob("*.py"))
+        # A comment may break its line between the word and the number.
+        if numbered.search(re.sub(r"\s*\n[\s#]*", " ", path.read_text()))
+    }
+    assert f"{UPGRADE}/runs.py" in found
+    # That file cites a version of a paper.
+    others = {name for name in found if not name.startswith(UPGRADE)}
+    assert others == {"runtime/tools/autoconfig/published.py"}
 
 
 def test_the_actors_name_no_extension():

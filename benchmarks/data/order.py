@@ -65,19 +65,22 @@ def train(text: np.ndarray, held_out: np.ndarray, batches: np.ndarray) -> float:
     return float(-(count_pairs(held_out) * np.log(softmax(logits))).sum())
 
 
-def list_batches(seed: int, *, has_blocks: bool) -> np.ndarray:
+def list_batches(seed: int) -> np.ndarray:
     """Returns the windows of each step of one epoch, in Diamond's order."""
-    stream = Stream("", NUM_TOKENS + 1, CONTEXT, seed, has_blocks)
+    stream = Stream("", NUM_TOKENS + 1, CONTEXT, seed)
     order = Mixture([stream], [1.0], BATCH, seed)
     return np.array([order.find_windows(x)[1] for x in range(NUM_STEPS)]) // CONTEXT
 
 
 def main() -> None:
     """Prints the losses of each order, and their mean's excess over a full shuffle."""
+    rows = np.arange(NUM_STEPS * BATCH)
     orders = {
-        "full shuffle": [list_batches(x, has_blocks=False) for x in SEEDS],
-        "blocks": [list_batches(x, has_blocks=True) for x in SEEDS],
-        "no shuffle": [np.arange(NUM_STEPS * BATCH).reshape(-1, BATCH)],
+        "full shuffle": [
+            np.random.default_rng(x).permutation(rows).reshape(-1, BATCH) for x in SEEDS
+        ],
+        "blocks": [list_batches(x) for x in SEEDS],
+        "no shuffle": [rows.reshape(-1, BATCH)],
     }
     for num_topics in (20, 500):
         rng = np.random.default_rng(0)

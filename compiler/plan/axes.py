@@ -44,8 +44,7 @@ class MeshAxis:
             through a coordinator. Empty if `bandwidth` and `latency` say the same.
         shared_zero: ZeRO's settings, if it shards the state along an axis on which
             another `strategy` divides the work.
-        is_unpadded: Whether a parameter stays whole if the devices divide no dim of it,
-            as in a run that began before format 7.
+        is_unpadded: Whether a parameter stays whole if the devices divide no dim of it.
         clients: The number of clients that the members train for in turn, or 0 if the
             batches name none (`cohort.py`). `examples` then has the size of each.
         epochs: The passes over its examples after which a client waits, if any.

@@ -225,9 +225,7 @@ def make_stacker(
     """Returns the stacker for the small arrays of blocks that run in a loop."""
     use = task.block_use
     is_looped = use.is_deep and not use.obstacle
-    if task.is_unstacked or not (
-        is_looped and are_blocks_alike(plan.tensors, use.path)
-    ):
+    if not (is_looped and are_blocks_alike(plan.tensors, use.path)):
         return Stacker()
     shapes = {x.path: x.shape for x in plan.local_tensors}
     for index in frozen:  # No step takes time for these.

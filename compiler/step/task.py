@@ -337,9 +337,6 @@ class Task(NamedTuple):
         annotations: For each dim of a parameter, the names that Flax's annotation gives
             it, which may be mesh axes. The paths are as in `packings`.
         is_unpadded: Whether a parameter stays whole if the devices divide no dim of it.
-            A run that began before format 7 has its exchanges' state in that layout.
-        is_unstacked: Whether a state never stacks its blocks as `stacker.py` does. A
-            run that began before format 7 thus keeps every bit of its arithmetic.
         layer_dims: The dim that counts the blocks, by the path of each stacked
             parameter that ZeRO must shard along another, such as those of a `scan`.
         route: Computes `function(model, params, batch)` from `(function, params,
@@ -385,7 +382,6 @@ class Task(NamedTuple):
     prefers_tiles: bool = False
     packings: Mapping[str, Packing] = {}
     is_unpadded: bool = False
-    is_unstacked: bool = False
     annotations: Mapping[str, tuple[tuple[str, ...], ...]] = {}
     layer_dims: Mapping[str, int] = {}
     route: Callable[..., Any] | None = None

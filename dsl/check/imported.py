@@ -118,7 +118,7 @@ def check_has_blocks(scheme: Scheme, name: str, is_imported: bool) -> Iterator[F
     paths += [("train", "offload")] * (scheme.train.offload == "parameters")
     advice = "keep two or more layers of one class in an `nn.ModuleList`"
     if is_imported:
-        advice = "import it again if its folder has format 1"
+        advice = "import it again if an earlier release wrote its folder"
     for path in paths[:1]:
         yield Finding(
             "D123",

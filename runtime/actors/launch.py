@@ -49,6 +49,7 @@ from diamond.runtime.core.training.saving.hosts import start_hosts
 from diamond.runtime.core.training.saving.run_directory import open_run
 from diamond.runtime.core.training.schedule import make_schedule
 from diamond.runtime.failures import RunInterruptedError
+from diamond.runtime.upgrade.runs import read_origin
 
 
 def launch_islands(
@@ -108,7 +109,7 @@ def launch_islands(
         session = open_session(scheme, root, engine=None, **options)
     scheme = session.scheme
     if is_unencrypted:
-        began_in = RunDirectory(origin).find_first_format()
+        began_in = read_origin(origin).format
         way_out = "set Ray up with RAY_USE_TLS=1, or "
         check_trust(scheme, (), began_in=began_in, way_out=way_out)
     refuse_loader(session.data, "--engine actors")

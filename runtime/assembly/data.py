@@ -52,11 +52,11 @@ from diamond.runtime.core.data.dataset import (
     gather_locally,
     no_log,
 )
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.open import explain_missing_library
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.paths import is_absent
 from diamond.runtime.core.data.python.user_datasets import restore_tree
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.core.data.sites.clients import follow_rounds, make_clients
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.data.sites.encodings import has_scans
@@ -98,8 +98,7 @@ def open_scheme_data(
         policies: Limits on the local sites' data, besides those of the scheme's own
             policy. They are checked before any statistic of the data is sent to another
             process.
-        rules: How the release under which the run began read its data. A resumed run
-            must keep reading it that way (`data/old_formats.py`).
+        rules: How a resumed run departs from a new one.
         descriptions: Gives a site's own file names, column names, codes and units, for
             a table that differs from what the scheme expects (`--site-data`).
 
@@ -397,9 +396,8 @@ def _make_opener(
         from diamond.runtime.extensions.buckets.ranges import open_remote
 
         remote = open_remote(root, scheme, log)
-        # An earlier release has identified its run's data by a checksum of all tokens.
-        # And the ranges that a private run asked for would betray its secret samples.
-        if rules.shuffles_windows or options.is_private:
+        # The ranges that a private run asked for would betray its secret samples.
+        if options.is_private:
             remote.download(remote.files)
         else:
             options = replace(options, remote=remote)

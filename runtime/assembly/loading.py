@@ -1,13 +1,10 @@
 """Opens a session's data on all processes, and records how it was read.
 
-`load_data` is the entry point. A run that an earlier release began must keep reading
-its data as that release did (`data/old_formats.py`), and `read_rules` finds out whether
-that is so. What inference needs to know of the data, such as the tokenizer or the
-columns' means, is collected here for the run's `inputs.json`.
+`load_data` is the entry point. What inference needs to know of the data, such as the
+tokenizer or the columns' means, is collected here for the run's `inputs.json`.
 """
 
 import functools
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,14 +14,12 @@ from diamond.compiler.step.batch_tree import Template
 from diamond.dsl.check.pretrained_files import advise_pretrained
 from diamond.dsl.load import verify_scheme
 from diamond.dsl.vocabulary import Arrays, Chats, Even, Policy, Scheme, Transformer
-from diamond.dsl.vocabulary.data import Table, Text
+from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.plugins import PluginData, make_term
 from diamond.dsl.vocabulary.queries.clients import count_data_holders, find_client_block
-from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import (
     count_sites,
     is_masked,
-    list_padding_axes,
 )
 from diamond.dsl.vocabulary.site_data import Descriptions
 from diamond.runtime.assembly.data import open_scheme_data
@@ -33,17 +28,7 @@ from diamond.runtime.assembly.unscaled import check_scale
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.base.processes.peers import fail_together, gather_results
 from diamond.runtime.base.run_storage import find_run_storage
-from diamond.runtime.base.storage.run_layout import PRIVACY_FILE, RunDirectory
-from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data import Dataset
-from diamond.runtime.core.data.dataset import LogFn
-from diamond.runtime.core.data.old_formats import (
-    CURRENT,
-    FORMAT_2_MARKER,
-    FORMAT_4_MARKER,
-    Rules,
-    find_rules,
-)
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.python.user_data import to_dataset
 from diamond.runtime.core.data.python.user_datasets import (
@@ -51,6 +36,7 @@ from diamond.runtime.core.data.python.user_datasets import (
     flatten_dataset,
     refuse_loader,
 )
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.core.data.sites.clients import ClientDataset, follow_rounds
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.data.sites.doubts import DOUBTS, GAPS
@@ -63,109 +49,36 @@ from diamond.runtime.failures import (
     SetupError,
     wrap_value_errors,
 )
-from diamond.runtime.upgrade import former_defaults
+from diamond.runtime.upgrade.configs import keep_misread_model
+from diamond.runtime.upgrade.runs import Origin, mark_inputs, read_origin, warn_of_rules
 
 
-def read_rules(run_dir: Path | None, peers: Peers, default: Rules = CURRENT) -> Rules:
-    """Returns the rules for reading the data of the run in `run_dir`.
-
-    If an earlier release began that run, they say how that release read data. A new run
-    gets the current rules, and without a directory the result is `default`.
-    """
-    if run_dir is None:
-        return default
+def recall_run(
+    scheme: Scheme,
+    options: ReadOptions,
+    run_dir: Path,
+    peers: Peers,
+    *,
+    has_own_model: bool,
+) -> tuple[Scheme, Rules]:
+    """Returns the scheme and the rules with which the run in `run_dir` goes on."""
     peers.run_on_first(find_run_storage(run_dir).refresh)
-    rules = find_rules(peers.run_on_first(RunDirectory(run_dir).find_old_format))
-    # A private run's checkpoints may all be newer than the run, or it may have none
-    # yet. Its budget says what its steps have protected in any case.
-    protects_rows = peers.run_on_first(functools.partial(_has_sampled_rows, run_dir))
-    holds_fp32 = peers.run_on_first(RunDirectory(run_dir).holds_fp32)
-    is_unstacked = peers.run_on_first(RunDirectory(run_dir).is_unstacked)
-    return rules._replace(
-        protects_rows=protects_rows, holds_fp32=holds_fp32, is_unstacked=is_unstacked
-    )
-
-
-def keep_old_shards(
-    scheme: Scheme, run_dir: Path | None, peers: Peers, rules: Rules
-) -> Rules:
-    """Has a run of an earlier release pad no parameter, as long as its mesh stays.
-
-    On another number of devices, the state of its exchanges is converted in any case.
-    """
-    sizes = list_padding_axes(scheme)
-    is_unpadded = bool(sizes) and rules.is_unpadded
-    if sizes and run_dir is not None:
-        read = functools.partial(RunDirectory(run_dir).is_unpadded, sizes)
-        is_unpadded = peers.run_on_first(read)
-    return rules._replace(is_unpadded=is_unpadded)
-
-
-def _has_sampled_rows(run_dir: Path) -> bool:
-    """Returns whether a private run has taken steps that protect single rows."""
-    if not os.path.lexists(run_dir / PRIVACY_FILE):
-        return False
-    from diamond.runtime.extensions.privacy.ledger import ROW, read_ledger
-
-    bookings = read_ledger(run_dir / PRIVACY_FILE).runs.values()
-    return any(x.num_drawn and x.unit == ROW for x in bookings)
-
-
-def keep_old_scheme(scheme: Scheme, options: ReadOptions) -> Scheme:
-    """Returns the scheme as the release that began the run understood it.
-
-    Earlier releases built some pretrained models differently. They also read a table's
-    `inputs = []` as all columns, whereas it now means none in learning by sums. The
-    run's checkpoints fit only the model and the columns that it began with. A private
-    run also keeps the unit that it has protected so far.
-    """
-    scheme = options.rules.keep_unit(scheme, options.log)
-    if options.rules.misreads_configs and scheme.train.pretrained:
-        from diamond.runtime.extensions.external_models.pretrained.start import (
-            keep_format_1_model,
-        )
-
-        scheme = keep_format_1_model(scheme, options.root, options.log)
-    data = options.rules.unset_empty_inputs(scheme.data, scheme.model)
-    if data != scheme.data and not find_regime(scheme.model).has_gradients:
-        warning = as_warning(
-            "this run began when `inputs = []` took all columns, and keeps "
-            "them: train in a new directory to take none"
-        )
-        options.log(warning)
-    return replace(scheme, data=data)
-
-
-def keep_former_defaults(
-    scheme: Scheme, parts: UserParts, run_dir: Path | None, peers: Peers, note: LogFn
-) -> tuple[Scheme, dict[str, Any]]:
-    """Returns a scheme with the defaults that the run in `run_dir` began under.
-
-    The second result belongs in `inputs.json`, which outlasts the run's checkpoints.
-    """
-    if run_dir is None:
-        return scheme, {}
-    began_in = peers.run_on_first(RunDirectory(run_dir).find_first_format)
-    if began_in is None or began_in > former_defaults.LAST_FORMAT:
-        return scheme, {}
-    stated = former_defaults.state_former_defaults(
-        scheme, began_in, has_own_model=parts.model is not None
-    )
-    if stated != scheme:
-        note(former_defaults.describe_kept(scheme, stated))
-    return stated, {"format": former_defaults.LAST_FORMAT}
+    origin = Origin(*peers.run_on_first(lambda: read_origin(run_dir)))
+    scheme = origin.restate(scheme, options.log, has_own_model=has_own_model)
+    rules = origin.choose_rules(scheme)
+    warn_of_rules(rules, scheme.data, options.log)
+    if rules.misreads_configs:
+        scheme = keep_misread_model(scheme, options.root, options.log)
+    return scheme, rules
 
 
 def collect_inputs(scheme: Scheme, data: Dataset, rules: Rules) -> dict[str, Any]:
     """Returns what `inputs.json` keeps of the data.
 
     That is how examples are prepared for the model, how many rows were left out or
-    used, the doubts about a table, and a marker if it was read by the rules of an
-    earlier release.
+    used, the doubts about a table, and what later starts need to find the `rules`.
     """
-    inputs = dict(data.fingerprint.preprocessing)
-    if rules.omits_first_tokens and isinstance(scheme.data, Text | Chats):
-        inputs = FORMAT_4_MARKER | inputs  # The marker of an older format prevails.
+    inputs = mark_inputs(rules) | dict(data.fingerprint.preprocessing)
     if flow := data.fingerprint.flow:
         inputs[FLOW] = flow
     if isinstance(scheme.data, Table):
@@ -174,9 +87,7 @@ def collect_inputs(scheme: Scheme, data: Dataset, rules: Rules) -> dict[str, Any
         gaps = [[site, x] for site, kind, x in data.fingerprint.doubts if kind == GAPS]
         found = {DOUBTS: list_doubts(scheme.data, data.fingerprint), GAPS: gaps}
         inputs |= {key: entries for key, entries in found.items() if entries}
-    return (
-        FORMAT_2_MARKER | inputs if rules.narrow(scheme.data).lacks_cohorts else inputs
-    )
+    return inputs
 
 
 def describe_start(

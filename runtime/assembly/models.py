@@ -139,10 +139,7 @@ def _build_task(
                 "as for one device: remove `lax.pmean` or `axis_name`, since Diamond "
                 "averages for you, or compare examples with `diamond.gather_batch`"
             ) from error
-        task = task._replace(
-            is_unpadded=options.rules.is_unpadded,
-            is_unstacked=options.rules.is_unstacked,
-        )
+        task = task._replace(is_unpadded=options.rules.is_unpadded)
         is_rounded = scheme.train.precision == "bf16" and not options.rules.holds_fp32
         return round_frozen(task) if is_rounded else task
 

@@ -12,9 +12,9 @@ from pathlib import Path
 from diamond.dsl.vocabulary import Policy, Scheme
 from diamond.dsl.vocabulary.queries.roles import find_party_axis, has_private_files
 from diamond.runtime.base.processes.peers import CoordinatedPeers, Peers, fail_together
-from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.failures import SetupError
 from diamond.runtime.upgrade.former_defaults import state_former_trust
+from diamond.runtime.upgrade.runs import read_origin
 
 
 def is_exposed(peers: Peers) -> bool:
@@ -30,7 +30,7 @@ def check_peers(
         return
     began_in = None
     if run_dir is not None:
-        began_in = peers.run_on_first(RunDirectory(run_dir).find_first_format)
+        began_in = peers.run_on_first(lambda: read_origin(run_dir).format)
     # Parties have no other way to meet, whereas sites can use TLS.
     way_out = "" if find_party_axis(scheme) else "use `serve` and `join`, or "
     with fail_together(peers):

@@ -41,6 +41,7 @@ from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.dataset import LogFn, no_log
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.python.user_arrays import FORMS
+from diamond.runtime.core.data.rules import unset_empty_inputs
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.tasks.lengths import convert_lengths
 from diamond.runtime.core.tasks.task import make_task
@@ -100,8 +101,7 @@ def open_session(
         user_parts: A user-defined model, loss or optimizer that overrides the scheme's.
         user_data: A dataset that overrides the scheme's, or None.
         note: Receives messages about slow preparation, such as converting data files.
-        run_dir: The run directory. If an earlier release began a run in it, the data is
-            read as that release read it.
+        run_dir: The run directory, whose run may have begun under other defaults.
         policies: Limits on the local sites' data, besides the scheme's own.
         descriptions: Gives a site's own file names, column names, codes and units, for
             a table that differs from what the scheme expects (`--site-data`).
@@ -144,12 +144,15 @@ def open_session(
         if not reading.may_lack_shards:
             needs_weights = not reading.lacks_weights
             pretrained.fetch_pretrained(scheme, root, note, needs_weights=needs_weights)
-    rules = loading.read_rules(run_dir, peers, reading.rules)
-    rules = loading.keep_old_shards(scheme, run_dir, peers, rules)
     log = HazardLog(note, scheme.train.allow)
-    options = replace(reading, root=root, log=log, rules=rules)
-    scheme = loading.keep_old_scheme(fill_base(scheme, root.joinpath), options)
-    scheme, marker = loading.keep_former_defaults(scheme, parts, run_dir, peers, note)
+    options = replace(reading, root=root, log=log)
+    scheme = fill_base(scheme, root.joinpath)
+    if run_dir:
+        scheme, rules = loading.recall_run(
+            scheme, options, run_dir, peers, has_own_model=parts.model is not None
+        )
+        options = replace(options, rules=rules)
+    scheme = replace(scheme, data=unset_empty_inputs(scheme.data, scheme.model))
     scheme = keep_best_of_stop(scheme)
     network_trust.check_peers(scheme, peers, policies, run_dir)
     place = None
@@ -159,7 +162,7 @@ def open_session(
         from diamond.runtime.core.training.saving.places import read_place
 
         place = read_place(scheme, *(resumes or (run_dir, None)), peers)
-        options = replace(options, rules=rules._replace(place=place))
+        options = replace(options, rules=options.rules._replace(place=place))
     data, template = loading.load_data(
         scheme, options, user_data, peers, policies, user_parts, descriptions
     )
@@ -211,7 +214,7 @@ def open_session(
     )
 
     with wrap_value_errors():
-        inputs = marker | loading.collect_inputs(scheme, data, options.rules)
+        inputs = loading.collect_inputs(scheme, data, options.rules)
         if regime.has_gradients:
             session = _open_gradients(
                 scheme, data, template, parts, peers, options, cuts_blocks=cuts_blocks

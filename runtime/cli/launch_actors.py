@@ -29,7 +29,6 @@ from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.console.progress_bar import open_progress
 from diamond.runtime.base.run_storage import find_run_storage
 from diamond.runtime.base.storage import lock
-from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.extras import format_extra_command
 from diamond.runtime.base.system.plugin_errors import is_module_name
 from diamond.runtime.cli.launch_options import DIAMONDC_ARGS, LaunchOptions
@@ -40,7 +39,7 @@ from diamond.runtime.devices import check_tpus_unshared
 from diamond.runtime.failures import SetupError
 from diamond.runtime.gpus import check_member_fits
 from diamond.runtime.tools.monitoring.tensorboard import tensorboard
-from diamond.runtime.upgrade.former_defaults import state_former_defaults
+from diamond.runtime.upgrade.runs import Origin, read_origin
 
 
 def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
@@ -61,8 +60,8 @@ def launch_actors(scheme: Scheme, run_dir: Path, args: LaunchOptions) -> None:
     progress = open_progress(sys.stderr)
     # Stages are planned from this scheme, and not from that of a session.
     find_run_storage(run_dir).refresh()
-    began_in = None if args.fresh else RunDirectory(run_dir).find_first_format()
-    scheme = keep_best_of_stop(state_former_defaults(scheme, began_in))
+    origin = Origin() if args.fresh else read_origin(run_dir)
+    scheme = keep_best_of_stop(origin.restate(scheme, progress.note))
     hosted = hosted and find_hosted_pipeline(scheme)
     root = open_root(args.data_root or Path(args.file).parent, scheme, progress.note)
     transport = _make_transport(scheme, hosted, root, run_dir, args, progress)

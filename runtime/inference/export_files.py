@@ -15,7 +15,6 @@ from diamond.dsl.vocabulary.external_models.imported import (
     LIBRARY_FILES,
     get_folder,
 )
-from diamond.runtime.core.data.old_formats import FORMAT_1_MARKER
 from diamond.runtime.core.data.open import explain_missing_library
 from diamond.runtime.extensions.external_models.imported.folder import read_folder
 from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
@@ -80,9 +79,7 @@ def collect_config_files(run: TrainedRun) -> dict[str, bytes]:
             files[GENERATION_CONFIG] = text.encode()
     # The files of a pretrained base model take precedence over the generated ones.
     files |= pretrained_files
-    # A run of format 1 keeps the end tokens that its release exported.
-    is_format_1 = FORMAT_1_MARKER.items() <= preprocessing.items()
-    if pretrained_files and ORIGIN_KEY in preprocessing and not is_format_1:
+    if pretrained_files and ORIGIN_KEY in preprocessing:
         files |= _add_end_token(pretrained_files, preprocessing.get("separator"))
         files |= _name_special_tokens(files)
     if TOKENIZER_CONFIG in files:

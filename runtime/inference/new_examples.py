@@ -25,9 +25,7 @@ from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.site_data import SiteData
 from diamond.dsl.vocabulary.sums import Factors
 from diamond.runtime.base.storage.caches.rule import CACHE_DIR
-from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.base.system.notes import as_warning
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.array_dataset import cast_array, keeps_fp64
 from diamond.runtime.core.data.dataset import merge_dicts
 from diamond.runtime.core.data.open import explain_missing_library
@@ -37,6 +35,7 @@ from diamond.runtime.core.data.python.user_arrays import (
     read_forms,
 )
 from diamond.runtime.core.data.readers.arrays import BOOLEAN_INPUTS, READ_ERRORS
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.core.tasks.user_code.user_metrics import FORWARD_ADVICE, Forward
 from diamond.runtime.extensions.external_models.imported.folder import (
     choose_framing,
@@ -52,6 +51,7 @@ from diamond.runtime.inference.tree_inputs import (
     open_like_training,
     open_tree,
 )
+from diamond.runtime.upgrade.runs import read_origin, warn_of_rules
 
 Array = NDArray[Any]
 Source = Any  # Paths, an array, or a tree or dataset of arrays.
@@ -241,6 +241,7 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
     # These modules need the optional Pillow.
     from diamond.runtime.core.data.readers.image_folders import select_images
     from diamond.runtime.core.data.readers.pixels import decode_image, normalize_pixels
+    from diamond.runtime.upgrade import raw_images
 
     paths = []
     notices: list[str] = []
@@ -256,10 +257,9 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
         paths += image_paths
     folder = find_folder(run.scheme.model, run.directory, is_run=True)
     framing = choose_framing(data, folder)
-    is_raw = _find_rules(run).reads_raw_images
-    decode = old_formats.decode_image if is_raw else decode_image
-    if is_raw:
-        old_formats.warn_of_pixels(paths, notices.append)
+    rules = _find_rules(run)
+    decode = raw_images.decode_image if rules.reads_raw_images else decode_image
+    warn_of_rules(rules, data, notices.append)
 
     def read(rows: slice) -> Array:
         with ThreadPoolExecutor() as pool:
@@ -271,8 +271,8 @@ def _read_images(run: TrainedRun, data: Images, sources: Sequence[Path]) -> NewE
     return NewExamples(len(paths), read, classes, names, notices=notices)
 
 
-def _find_rules(run: TrainedRun) -> old_formats.Rules:
-    return old_formats.find_rules(RunDirectory(run.directory).find_old_format())
+def _find_rules(run: TrainedRun) -> Rules:
+    return read_origin(run.directory).choose_rules(run.scheme)
 
 
 def _read_described(

@@ -18,12 +18,10 @@ from typing import Any, NamedTuple
 from diamond.dsl.vocabulary.data import Text, get_variables
 from diamond.dsl.vocabulary.external_models.imported import PREPROCESSING_FILE
 from diamond.dsl.vocabulary.models import Transformer
-from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.checkpoints.identity import read_saved_scheme
 from diamond.runtime.core.data.corpus import encoder
 from diamond.runtime.core.data.corpus.open import UNKNOWN_TOKENS
 from diamond.runtime.core.data.dataset import LogFn, no_log
-from diamond.runtime.core.data.old_formats import find_rules
 from diamond.runtime.core.data.open import explain_missing_library
 from diamond.runtime.extensions.external_models.file_names import ALLOWED_FILES
 from diamond.runtime.extensions.external_models.imported.folder import find_folder
@@ -53,6 +51,7 @@ from diamond.runtime.inference.decoders import (
 )
 from diamond.runtime.inference.placement import explain_full_device, place_weights
 from diamond.runtime.inference.trained_run import TrainedRun, build_model, read_run
+from diamond.runtime.upgrade.runs import has_first_tokens
 
 # A tokenizer decodes a partial UTF-8 sequence to this character.
 INCOMPLETE_CHAR = "\N{REPLACEMENT CHARACTER}"
@@ -92,8 +91,7 @@ def sample_text(
     """
     run, decoder, text_format = _open_model(run_dir, uses_adapters, note)
     tokenizer, end_tokens, _ = text_format
-    rules = find_rules(RunDirectory(run.directory).find_old_format())
-    prompt_ids = tokenizer.encode(prompt, begins=not rules.omits_first_tokens)
+    prompt_ids = tokenizer.encode(prompt, has_first_tokens(run.directory, run.step))
     settings = Sampling(**_drop_unset(sampling))
     num_tokens = TEXT_TOKENS if num_tokens is None else num_tokens
     tokens = sample_tokens(

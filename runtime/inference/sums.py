@@ -84,7 +84,7 @@ class SumsPredictor:
             if model.terms:
                 self.columns = Design(model.terms, self._columns).columns
         start, saved = self.model.init(run.scheme.train.seed), run.tensors
-        if not isinstance(run.scheme.model, PluginSums):  # Format 2 stores fewer.
+        if not isinstance(run.scheme.model, PluginSums):  # Runs may store fewer.
             saved = {**start, **saved}
         shapes = {name: x.shape for name, x in saved.items() if name in start}
         if shapes != {name: np.shape(x) for name, x in start.items()}:

@@ -83,6 +83,7 @@ from diamond.runtime.failures import (
     format_reason,
 )
 from diamond.runtime.inference.merging import convert_weights
+from diamond.runtime.upgrade.runs import records_modes
 
 UserModel = nnx.Module | ModuleFactory
 
@@ -332,9 +333,9 @@ def build_model(
         )
     if is_torch_module(model):
         inputs = run.read_preprocessing(is_required=False)
-        is_old = RunDirectory(run.directory).find_old_format() in (1, 2, 3)
+        has_modes = records_modes(run.directory)
         model = convert_for_inference(
-            scheme, model, inputs, has_user_loss=run.has_user_loss, is_old=is_old
+            scheme, model, inputs, has_user_loss=run.has_user_loss, has_modes=has_modes
         )
     if run.narrow or not merges:
         module = _functionalize_narrow(model, run)

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from diamond.dsl.diagnostics.wording import join_words
-from diamond.dsl.vocabulary.data import Arrays, Chats, Images, Table, Text
+from diamond.dsl.vocabulary.data import CHAT_CONTEXT, Arrays, Chats, Images, Table, Text
 from diamond.dsl.vocabulary.evaluation import Best, Patience, has_direction
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.parallelism import Expert, Population
@@ -63,6 +63,15 @@ def state_former_defaults(
     return replace(stated, model=scheme.model)
 
 
+def state_row_length(scheme: Scheme, began_in: int | None) -> Scheme:
+    """Keeps the rows of chats at 512 tokens, which was their limit up to format 3."""
+    data, length = scheme.data, getattr(scheme.model, "context", 0)
+    is_limited = began_in is not None and began_in <= 3 and length > CHAT_CONTEXT
+    if is_limited and isinstance(data, Chats) and not data.context:
+        return replace(scheme, data=replace(data, context=CHAT_CONTEXT))
+    return scheme
+
+
 def state_former_trust(scheme: Scheme, began_in: int | None) -> Scheme:
     """Adds the `trusted_network` that every run of an earlier format assumed.
 
@@ -81,6 +90,13 @@ def state_former_trust(scheme: Scheme, began_in: int | None) -> Scheme:
 def omit_former_defaults(scheme: Scheme) -> Scheme:
     """Returns a scheme as format 7 spelled it, which left out its own defaults."""
     return _change_settings(scheme, lambda own, former: None if own == former else own)
+
+
+def spell_as_begun(scheme: Scheme, began_in: int | None) -> Scheme:
+    """Returns a scheme as the sites of a run saw it when they agreed to it."""
+    if began_in is None or began_in > LAST_FORMAT:
+        return scheme
+    return omit_former_defaults(scheme)
 
 
 def describe_kept(written: Scheme, stated: Scheme) -> str:

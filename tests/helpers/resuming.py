@@ -15,7 +15,7 @@ from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.base.processes import ALONE
 from diamond.runtime.base.storage.run_layout import RunDirectory
-from diamond.runtime.core.data.old_formats import CURRENT
+from diamond.runtime.core.data.rules import CURRENT
 from diamond.runtime.core.training.metrics import iter_records
 from diamond.runtime.core.training.saving.places import read_place
 from diamond.runtime.failures import SetupError

@@ -1,14 +1,15 @@
 """Makes and reads the datasets of text that tests use."""
 
 from diamond.runtime.core.data.corpus.dataset import TextDataset
-from diamond.runtime.core.data.corpus.old_runs import RandomWindows
+from diamond.runtime.core.data.corpus.order import Mixture
 from diamond.runtime.core.data.corpus.sequence import TokenSequence
+from diamond.runtime.core.data.corpus.stream import Stream
 
 
 def make_text(tokens, context, batch_size, vocab_size, separator):
     """Returns a dataset that both trains and evaluates on an array of tokens."""
     texts = {"": TokenSequence([tokens])}
-    order = RandomWindows(len(tokens), context, batch_size, 0)
+    order = Mixture([Stream("", len(tokens), context, 0)], [1.0], batch_size, 0)
     fields = context, batch_size, 0, {}, vocab_size, separator
     return TextDataset(texts, texts, order, *fields)
 

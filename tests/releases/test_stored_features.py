@@ -39,10 +39,29 @@ def test_status(feature, copy_feature, call_json):
     assert_has(status["evaluation"], stored["metrics"])
 
 
-@pytest.mark.fast_cases("sums")
-@pytest.mark.parametrize(
-    "feature", ["sums", "population", "by_loss", "rows", "offload"]
-)
+def test_a_regression_goes_on_until_its_errors_are_accurate(copy_feature, call_json):
+    """That takes one pass more than its release made."""
+    expected = copy_feature("sums")
+    longer = "--set=train.steps=8"
+    result = call_json("run", "tiny.diamond", "--out=run", longer, "--format=json")
+    assert_has(result, expected["resumed"] | {"steps": 5})
+    log = read_lines("run/metrics.jsonl")
+    assert_has(log[:5], expected["log"][:5])
+    assert [x["step"] for x in log if "converged" in x] == [5]
+
+
+@pytest.mark.slow
+def test_offloaded_parameters_go_on(copy_feature, call_json):
+    """Their text is read in today's order, so the later losses are other ones."""
+    stored = copy_feature("offload")["stored"]
+    command = "run", "tiny.diamond", "--out=run", "--format=json"
+    assert_has(call_json(*command)["metrics"], stored["metrics"])
+    result = call_json(*command, "--set=train.steps=8")
+    assert result["metrics"]["loss"] < stored["metrics"]["loss"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("feature", ["population", "by_loss", "rows"])
 def test_a_run_goes_on(feature, copy_feature, call_json):
     expected = copy_feature(feature)
     log = Path("run/metrics.jsonl")

@@ -18,11 +18,11 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
 from diamond.runtime.extensions.external_models.pretrained.digests import BaseWeights
 from diamond.runtime.extensions.external_models.pretrained.pins import read_pin
+from diamond.runtime.upgrade.runs import read_origin
 from tests.releases.expected import (
     assert_has,
     assert_weights,
@@ -88,7 +88,7 @@ def test_a_stopped_run_goes_on(feature, copy_release, call_json):
         # A rule's messages are gathered now, so that their mean is not encoded again.
         # In each of two more rounds, 13 means of four bytes go to two other sites.
         expected["log"][1]["sent_bytes"]["site"] = 160 + 2 * 13 * 4 * 2
-    assert_has(read_lines(log), expected["log"])
+    assert_has([x for x in read_lines(log) if "changed" not in x], expected["log"])
     if feature == "0.5.0/nf4":
         # Otherwise the run would take its unchanged base for another.
         base = BaseWeights(diamond.load("tiny.diamond"), Path(), print)
@@ -96,7 +96,7 @@ def test_a_stopped_run_goes_on(feature, copy_release, call_json):
     if feature == "d1d4dddc/chats":
         # The run keeps its rules once its old checkpoints are gone.
         shutil.rmtree("run/checkpoints")
-        assert RunDirectory(Path("run")).find_old_format() == 3
+        assert read_origin(Path("run")).format == 3
 
 
 @pytest.mark.slow

@@ -87,10 +87,12 @@ def test_resume(expected):
     assert_same(restore_params(), expected["resumed"]["params"], atol=1e-5)
 
 
-def test_the_fingerprint_is_that_of_the_first_release(copy_release):
-    expected = copy_release("322861fb")
-    data = diamond.open_data(diamond.load("tiny.diamond"))
-    assert data.fingerprint.legacy_digest() == expected["fingerprint"]
+def test_the_one_digest_of_the_first_release_notices_other_data(copy_release):
+    copy_release("322861fb")
+    arrays = dict(np.load("points.npz"))
+    np.savez("points.npz", **arrays | {"x": -arrays["x"]})
+    with pytest.raises(SetupError, match="has changed since this run began"):
+        diamond.run(diamond.load("tiny.diamond", "train.steps=8"), "run")
 
 
 def test_a_new_legality_rule_locks_no_stored_run(copy_release, monkeypatch):
@@ -151,7 +153,7 @@ def test_a_run_on_deep_images_predicts_and_resumes(copy_release, capsys):
     found = diamond.predict("run", "scans")["probabilities"]
     np.testing.assert_allclose(found, expected["4"], 0, 1e-6)
     diamond.run(diamond.load("scans.diamond", "train.steps=8"), "run")
-    assert "cut to 8 bits" in " ".join(capsys.readouterr().err.split())
+    assert "cuts pixels to 8 bits" in " ".join(capsys.readouterr().err.split())
     shutil.rmtree(STEP)  # as later checkpoints would
     found = diamond.predict("run", "scans")["probabilities"]
     np.testing.assert_allclose(found, expected["8"], 0, 1e-5)

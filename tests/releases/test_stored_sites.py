@@ -190,6 +190,17 @@ def test_a_stopped_served_run_goes_on(feature, reopen, call_json):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("feature", ["misread_replicas", "misread_stages"])
+def test_a_run_on_misread_text_goes_on_by_todays_reading(feature, reopen):
+    _, study = reopen(f"db0f7247/{feature}")
+    saved_step = read_record(study.run_dir).saved[-1][0]
+    assert study.train().steps == 10
+    events = read_lines(study.run_dir / "events.jsonl")
+    assert [x["step"] for x in events if x["event"] == "begun"] == [0, saved_step]
+    assert study.sites[0].count("as today's runs read it") == 1
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("feature", PIPELINES)
 def test_one_stage_goes_on_from_its_disk_and_one_from_the_copy(feature, reopen):
     expected, study = reopen(feature)

@@ -13,15 +13,12 @@ from typing import Any
 
 from diamond.dsl.vocabulary.base.arguments import list_fields
 from diamond.dsl.vocabulary.external_models.hugging_face_keys import (
-    DEFAULT_KV_HEADS,
-    GPT2_ALIASES,
     Config,
     parse_gpt2,
     parse_llama,
     unsupported_error,
 )
 from diamond.dsl.vocabulary.external_models.quantization import (
-    QUANTIZATION,
     find_format,
 )
 from diamond.dsl.vocabulary.models import LinearScaling, Llama3Scaling, Transformer
@@ -161,29 +158,6 @@ def parse_settings(config: Config, file_name: str = CONFIG) -> dict[str, Any]:
         raise ValueError(
             f"{file_name} has a setting of the wrong type: {error}"
         ) from error
-
-
-def restate_format_1(config: Config) -> dict[str, Any]:
-    """Returns a config that describes the model which format 1 took `config` for.
-
-    The weights of such a run belong to that model, even where it is the wrong one.
-
-    Example:
-        >>> restate_format_1({"model_type": "mistral", "num_key_value_heads": 2})
-        {'model_type': 'mistral', 'num_key_value_heads': 2, 'sliding_window': None}
-    """
-    ignored = {*COMMON_OPTIONS, QUANTIZATION, "layer_types", "partial_rotary_factor"}
-    ignored.add("original_max_position_embeddings")
-    if config.get("rope_parameters"):
-        ignored |= {"rope_scaling", "rope_theta"}
-    if config.get("model_type") == "gpt2":
-        ignored |= GPT2_ALIASES.keys()
-    restated = {key: value for key, value in config.items() if key not in ignored}
-    if config.get("model_type") in tuple(DEFAULT_KV_HEADS):
-        restated.setdefault("num_key_value_heads", config.get("num_attention_heads"))
-    if config.get("model_type") == "mistral":
-        restated.setdefault("sliding_window", None)
-    return restated
 
 
 def build_config(model: Transformer) -> dict[str, Any]:

@@ -7,8 +7,7 @@ from diamond.dsl.records import record
 from diamond.dsl.vocabulary.base.arguments import Term, arg
 from diamond.dsl.vocabulary.external_models.names import HubModel, parse_hub_model
 
-# This is the format of `graph.json` and `preprocessing.json`. Format 2 names the
-# model's blocks. A folder of format 1 is read as a model without blocks.
+# This is the format of `graph.json` and `preprocessing.json`.
 FORMAT = 2
 # `preprocessing.json` has this format instead if the folder has a layout, which says
 # how the graph's tensors are made from the published files in the download's folder.

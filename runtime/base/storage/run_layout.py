@@ -28,7 +28,7 @@ import contextlib
 import hashlib
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -43,7 +43,6 @@ from diamond.dsl.vocabulary.external_models.imported import (
 )
 from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.base.storage.visibility import refresh
 from diamond.runtime.failures import wrap_os_errors
 
 CRASH_FILE = "crash.json"
@@ -83,8 +82,6 @@ ARCHIVED, BRANCHED_AT = "archived", "branched_at"
 FORMER_BEST = "former_best"
 # And true if `zero` or `tensor` pad the parameters that their devices do not divide.
 PADDED = "padded"
-# And true if the run may update the blocks of its deep model as a stack.
-MAY_STACK = "may_stack"
 # A branch also records a digest of the checkpoint that it has started from.
 BRANCHED_FROM = "branched_from"
 # A site that is one stage of a served pipeline records the index of that stage.
@@ -214,62 +211,6 @@ class RunDirectory:
             return self.peek_at_meta(step)[ARCHIVED] is True
         except FileNotFoundError, ValueError, KeyError, TypeError:
             return False
-
-    def find_first_format(self) -> int | None:
-        """Returns the earliest format that a run's files name, if there are any."""
-        formats = (contents.get("format") for contents in self._read_descriptions())
-        return min((x for x in formats if type(x) is int and x > 0), default=None)
-
-    def find_old_format(self) -> int | None:
-        """Returns 1 to 4 if the run reads its data by the rules of that format."""
-        number = self.find_first_format()
-        return number if number in (1, 2, 3, 4) else None
-
-    def holds_fp32(self) -> bool:
-        """Returns whether the run has checkpoints, with all parameters in fp32."""
-        with contextlib.suppress(KeyError, TypeError, AttributeError):
-            dtypes = {
-                leaf["dtype"]
-                for contents in self._read_descriptions()
-                for leaf in contents.get("leaves", ())
-                if "params" in leaf["name"].split("/")[:2]
-            }
-            return dtypes == {"float32"}
-        return False
-
-    def is_unpadded(self, axis_sizes: Mapping[str, int]) -> bool:
-        """Returns whether the last checkpoint has shards along these axes, unpadded."""
-        with contextlib.suppress(KeyError, TypeError, AttributeError, ValueError):
-            manifests = [x for x in self._read_descriptions() if "leaves" in x]
-            meta = max(manifests, key=lambda contents: contents["step"])["meta"]
-            return PADDED not in meta and all(
-                meta["mesh"][name] == size
-                and meta["fields"][f"parallelism over {name}"].startswith(
-                    ("zero", "tensor")
-                )
-                for name, size in axis_sizes.items()
-            )
-        return False
-
-    def is_unstacked(self) -> bool:
-        """Returns whether the run has checkpoints, and none of them has `MAY_STACK`."""
-        metas = [x.get("meta") for x in self._read_descriptions() if "leaves" in x]
-        return bool(metas) and not any(
-            isinstance(x, dict) and MAY_STACK in x for x in metas
-        )
-
-    def _read_descriptions(self) -> Iterator[dict[str, Any]]:
-        """Yields the contents of the checkpoints' manifests and of `inputs.json`."""
-        refresh(self.path)
-        # Checkpoints go first: `inputs.json` has the format before they are deleted.
-        for path in (
-            *presence.glob(self.checkpoints, f"step-*/{MANIFEST_FILE}"),
-            self.path / INPUTS_FILE,
-        ):
-            # Damage is reported by those who need the rest of the file.
-            with contextlib.suppress(OSError, ValueError, TypeError):
-                data = files.read_regular(path.parent, path.name, MAX_INPUTS_BYTES)
-                yield check_type(dict, parse_json(data))
 
     def write_info(
         self,

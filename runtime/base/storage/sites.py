@@ -16,16 +16,7 @@ from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.failures import SetupError
 
-# This is the version of the format of these files. A file without a `version` field has
-# version 1. Such a file needs no conversion, since every field that it lacks has a
-# default. Version 2 needs none either: version 3 only adds the record of a pipeline
-# whose stages are sites, in which site 0 alone has a summary of its data, the field
-# `hosts` for the replicas of such a pipeline, the fields `archived` and `origin`, and
-# the key `mark` in each entry of `changes`. Version 4 adds the fields `former` and
-# `addresses`, and version 5 the fields `is_new`, `history`, `revision` and `starts`.
-# Version 6 adds `ordered_step` and `absentees` to the record, `gives_up`, `address` and
-# `given_address` to the list of sites, and `redirect` to a site's file. Without them,
-# an invitation accepts no loss, and any site may have had any step.
+# A new version of these files needs a migration in `upgrade/served.py`.
 VERSION = 6
 LIST_FILE, MAX_LIST_BYTES = "sites.json", 2**26
 PRESENCE_FILE = "presence.json"

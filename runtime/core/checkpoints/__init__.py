@@ -13,11 +13,7 @@ present ones, apart from those that only place work on devices (`layout.py`).
 `reader.py` then verifies the files, compares the arrays (`mismatches.py`), and loads
 them. `resize.py` converts them for another number of replicas, and `reshard.py` for
 another sharding. `stacks.py` rearranges a model's blocks for another pipeline, and
-`regions.py` then reads only what each device needs. `muon_moments.py` and
-`gained_parameters.py` convert the states of older formats.
-
-`data_checksums.py` lets a resumed run notice that its data has changed. `copies.py`
-copies the folder of a checkpoint, and `io_errors.py` words the errors.
+`regions.py` then reads only what each device needs.
 """
 
 from importlib import import_module

@@ -55,13 +55,11 @@ HAS_STATISTICS = "has_statistics"
 _ACCEPT_CHANGE = "accept the change with --change (`change=True` in Python)"
 
 
-def migrate_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
-    """Upgrades the data digests of an old checkpoint to the current format.
+def match_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
+    """Gives a checkpoint's digests of files the names that those have now.
 
-    Old checkpoints have one digest for all arrays. If the dataset still matches it, the
-    current digests are substituted. Files that a policy knows by number, now or then,
-    are recognized by their digests, and so are those that a private run of format 3
-    has listed. Other metadata is returned unchanged.
+    A policy may know a file by its number, and a private run has one digest for all
+    its files. Either may have been otherwise when the checkpoint was saved.
     """
     fields = read_strings(saved, "fields")
     if fingerprint.merged:
@@ -79,13 +77,7 @@ def migrate_digests(saved: Meta, fingerprint: Fingerprint) -> Meta:
                 fields[key] = fields.pop(old)
                 saved = {**saved, "fields": fields}
                 break
-    if fingerprint.legacy_digest is None or CONTENTS_KEY not in fields:
-        return saved
-    digest = fields.pop(CONTENTS_KEY)
-    if digest == fingerprint.legacy_digest():
-        return {**saved, "fields": {**fields, **fingerprint.digests}}
-    # The data has changed: keep the old digest so that `check_identity` reports it.
-    return {**saved, "fields": {**fields, **dict.fromkeys(fingerprint.digests, digest)}}
+    return saved
 
 
 def find_resized_axis(saved: Meta, current: Meta) -> str | None:

@@ -89,7 +89,7 @@ class ChecksumStore:
         Raises:
             RunError: If the record cannot be written.
         """
-        if self.is_secret:  # A private run of format 3 has left records.
+        if self.is_secret:  # Records of an earlier release would betray its samples.
             shutil.rmtree(self.directory, ignore_errors=True)
         if self.is_secret or not self.data_files:
             return

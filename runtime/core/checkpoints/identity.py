@@ -36,7 +36,6 @@ from diamond.runtime.core.checkpoints.layout import (
 )
 from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.failures import SetupError
-from diamond.runtime.upgrade import former_defaults
 from diamond.runtime.upgrade.former_words import load_former, update_words
 
 LIBRARIES = ("diamondc", "jax", "jaxlib", "flax", "optax", "numpy", "orbax-checkpoint")
@@ -79,7 +78,7 @@ def describe_run(
         '0'
     """
     text = emit_scheme(scheme)
-    fields = {**_describe_fields(scheme), "engine": engine, **digests, **user_parts}
+    fields = {**describe_fields(scheme), "engine": engine, **digests, **user_parts}
     schedules: set[str] = set()
     optimizer = user_parts.get(OPTIMIZER_FIELD)
     if optimizer is None:
@@ -141,7 +140,7 @@ def describe_settings(scheme: Scheme, fingerprint: Fingerprint) -> dict[str, str
     del versions["python"]  # the compiled program does not depend on it
     return {
         **train,
-        **_describe_fields(scheme),
+        **describe_fields(scheme),
         "distill": str(scheme.distill),
         **fingerprint.digests,
         **fingerprint.checksums,
@@ -179,27 +178,6 @@ def read_saved_scheme(saved: Meta, run_dir: Path) -> Scheme:
         ) from error
 
 
-def upgrade_meta(saved: Meta, number: int) -> Meta:
-    """Writes the defaults of the format `number` into metadata of that format."""
-    if number > former_defaults.LAST_FORMAT or not isinstance(saved.get("scheme"), str):
-        return saved
-    try:
-        stored = load_former(saved["scheme"])
-    except SchemeError:  # Whoever needs the scheme reports that.
-        return saved
-    before, fields = _describe_fields(stored), read_strings(saved, "fields")
-    stated = former_defaults.state_former_defaults(
-        stored, number, has_own_model=fields.get("model") != before["model"]
-    )
-    if stated == stored:
-        return saved
-    for name, text in _describe_fields(stated).items():
-        # A user's dataset or model takes the place of the scheme's in the fields.
-        if fields.get(name) == before[name]:
-            fields[name] = text
-    return saved | {"fields": fields, "scheme": emit_scheme(stated)}
-
-
 def read_strings(meta: Meta, key: str) -> dict[str, str]:
     """Returns `meta[key]` as a dict of strings, or `{}` if missing or malformed."""
     section = meta.get(key)
@@ -207,7 +185,7 @@ def read_strings(meta: Meta, key: str) -> dict[str, str]:
     return {name: update_words(str(text)) for name, text in items}
 
 
-def _describe_fields(scheme: Scheme) -> dict[str, str]:
+def describe_fields(scheme: Scheme) -> dict[str, str]:
     """Returns each setting that affects the numerics, formatted as scheme source."""
 
     def to_text(setting: object) -> str:

@@ -22,24 +22,13 @@ from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import MANIFEST_FILE, MAX_MANIFEST_BYTES
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.base.storage.visibility import wait_until_visible
-from diamond.runtime.core.checkpoints.identity import upgrade_meta
 from diamond.runtime.failures import RunError, SetupError, format_reason
+from diamond.runtime.upgrade.metadata import upgrade_meta
 
 NAME = MANIFEST_FILE
 STATE_DIR = "state"  # The subdirectory of a step that Orbax writes.
 ARRAYS_DIR = "state"  # Within that, Orbax puts the arrays in this one.
-# Format 2 adds `reading` to a table's `inputs.json`, and the directories of
-# `frozen.py`. See also `data/old_formats.py`.
-# Format 3 adds `imported/`, the flow of rows, and the state of `gained_parameters.py`.
-# Format 4 keeps the logs of a bucket in pieces, and lists no files of private data. Its
-# metadata may say `"blocks": "separate"`, if a pipeline's blocks are not stacked.
-# Format 5 may leave frozen parameters to the pretrained model (`omitted.py`).
-# Format 6 has the digests of a user's code in its metadata.
-# Format 7 may have the state of exchanges for padded shards, and then says `"padded"`.
-# Its metadata may have the states of `loaders`, axes that `zero` shares, and the
-# `blocks_map` and `layer_dims` of blocks that are no plain list. The rows of its
-# stacked blocks may come from interleaved chunks of unequal depth.
-# Format 8 has other defaults for the scheme (`upgrade/former_defaults.py`).
+# A new number needs a migration in `upgrade/`, which lists the earlier ones.
 FORMAT_VERSION = 8
 _ESCAPE_WARNING = ", and may lead outside the checkpoint"
 # A file that is missing, oversized, not regular or impossibly named is corrupt. Other

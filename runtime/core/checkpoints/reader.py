@@ -35,12 +35,10 @@ from diamond.runtime.core.checkpoints import (
     frozen,
     leaves,
     manifest,
-    muon_moments,
     reshard,
     resize,
     stacks,
 )
-from diamond.runtime.core.checkpoints.gained_parameters import make_gained
 from diamond.runtime.core.checkpoints.io_errors import wrap_io_errors
 from diamond.runtime.core.checkpoints.leaves import Arrays
 from diamond.runtime.core.checkpoints.manifest import CorruptCheckpointError
@@ -56,6 +54,8 @@ from diamond.runtime.core.checkpoints.mismatches import (
 )
 from diamond.runtime.core.checkpoints.regions import RegionReader
 from diamond.runtime.failures import RunError
+from diamond.runtime.upgrade import muon_moments
+from diamond.runtime.upgrade.gained_parameters import make_gained
 
 
 class CheckpointReader:

@@ -188,8 +188,6 @@ class Fingerprint:
         checksums: Checksums of parts of the data. The processes of a run compare them
             in addition to `digests`.
         files: Files that are read lazily. The run saves their per-block checksums.
-        legacy_digest: Computes the single digest that older checkpoints store. None if
-            this kind of data never had a different format.
         preprocessing: JSON-serializable state that inference needs to preprocess new
             inputs, such as the tokenizer, class names or column means.
         flow: For each site, how many rows of a table were left out and used.
@@ -207,7 +205,6 @@ class Fingerprint:
     digests: Mapping[str, str]
     checksums: Mapping[str, str] = field(default_factory=dict)
     files: Mapping[str, BlockChecksums] = field(default_factory=dict)
-    legacy_digest: Callable[[], str] | None = None
     preprocessing: Mapping[str, Any] = field(default_factory=dict)
     flow: Sequence[Mapping[str, int | None]] = ()
     scans: Mapping[int, Any] = field(default_factory=dict)

@@ -13,8 +13,8 @@ from diamond.dsl.vocabulary.models import Model
 from diamond.dsl.vocabulary.partition import Partition
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.core.data.dataset import Framing, LogFn, no_log
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.remote import ALL_LOCAL, Remote
+from diamond.runtime.core.data.rules import CURRENT, Rules
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,8 +36,7 @@ class ReadOptions:
         is_private: Whether the run has differential privacy. Readers then refuse data
             in which a single example could decide how all the others are read, since no
             noise would hide that.
-        rules: How the release under which the run began read its data
-            (`old_formats.py`).
+        rules: How a resumed run departs from a new one.
         framing: How an imported model needs its images resized and cropped. It replaces
             the `size` in the settings of images.
         head_labels: The names that an imported model's own head has for its outputs.

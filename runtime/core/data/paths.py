@@ -181,18 +181,3 @@ def make_digest_key(path: Path, root: Path) -> str:
         'data contents of data/x.npy'
     """
     return f"{CONTENTS_KEY} of {path.relative_to(root).as_posix()}"
-
-
-def compute_legacy_digest(paths: Sequence[Path], root: Path) -> str:
-    """Computes the combined digest of all array files that older checkpoints store.
-
-    Files above `MAX_EAGER_BYTES` contribute their mtime instead of their contents.
-    """
-    digest = hashlib.sha256()
-    for path in paths:
-        num_bytes, mtime_ns = stat_file(path)
-        header = f"{path.relative_to(root).as_posix()}\0{num_bytes}\0"
-        digest.update(header.encode("utf-8", "surrogateescape"))
-        is_small = num_bytes <= MAX_EAGER_BYTES
-        digest.update(path.read_bytes() if is_small else str(mtime_ns).encode())
-    return digest.hexdigest()

@@ -127,7 +127,7 @@ def train(
         # latest checkpoint until a new one is saved.
         if not changes:
             store.write_inputs()
-        elif step < schedule.total_steps:
+        if step < schedule.total_steps:
             restorer.start.log_changes(log)
         # Every rank needs the history for early stopping, but only rank 0 has the log.
         # It is sent as pairs because JSON would turn integer keys into strings.

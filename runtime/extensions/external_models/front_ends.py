@@ -203,20 +203,19 @@ def convert_for_inference(
     inputs: Mapping[str, Any],
     *,
     has_user_loss: bool,
-    is_old: bool,
+    has_modes: bool,
 ) -> GraphModule:
     """Wraps a PyTorch module so that it takes the examples of `predict`.
 
-    `inputs` is the content of the run's `inputs.json`. With `is_old`, the run has a
-    format before 4, which stored no modes of the layers. The module is then taken as it
-    is, as the release that trained it did.
+    `inputs` is the content of the run's `inputs.json`. Unless the run `has_modes`
+    of its layers there, the module is taken as it is.
     """
     from diamond.runtime.extensions.external_models.graphs.torch_modes import (
         describe_modes,
     )
     from diamond.runtime.extensions.external_models.torch_parts import convert_module
 
-    modes = inputs.get(MODES, None if is_old else {})
+    modes = inputs.get(MODES, {} if has_modes else None)
     if modes is None and (merged := describe_modes(_unwrap(model))["merged"]):
         warn_user(
             f"the adapter is merged in {format_names(merged)}, and this run of an "

@@ -229,8 +229,7 @@ class DataLimits:
             elif isinstance(config, Text | Chats) and setting.endswith(
                 ("files", "held_out")
             ):
-                skips_hidden = not options.rules.reads_raw_text
-                paths += find_files(self.root, name, skips_hidden=skips_hidden)
+                paths += find_files(self.root, name, skips_hidden=True)
             else:
                 is_tokenizer = setting == "tokenizer"
                 paths.append(find_file(self.root, name, allow_symlink=is_tokenizer))

@@ -342,7 +342,7 @@ def open_batches(
             # Like the steps, the evaluations stay those that the run began with.
             if wanted.evaluations and booked.evaluations:
                 wanted.evaluations = booked.evaluations
-            # A booking of format 2 lacks the digest, but the checkpoints have it.
+            # A stored booking may lack the digest, but the checkpoints have it.
             if saved_step and CONTENTS_KEY in numbers.keys() - booked.sampling.keys():
                 fields = run.peek_at_meta(saved_step)["fields"]
                 booked.sampling[CONTENTS_KEY] = _list_contents(fields)

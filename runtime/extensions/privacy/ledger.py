@@ -34,10 +34,7 @@ from diamond.runtime.base.storage.untrusted_json import (
 )
 from diamond.runtime.failures import SetupError, format_reason
 
-# A file of format 1 lacks `Ledger.budgets`, and all fields of a `Booking` after
-# `drawn`. Their defaults describe it rightly: its runs protect rows, and sent no noisy
-# metrics. Format 3 adds a digest of the data to the `sampling` of a site that sends
-# such metrics. For a booking without it, `budget.py` takes that of a checkpoint.
+# A new format needs a migration in `upgrade/budgets.py`.
 FORMAT = 3
 MAX_LEDGER_BYTES = 2**24
 ROW = "row"
@@ -169,7 +166,7 @@ def read_ledger(path: Path) -> Ledger:
         except FileNotFoundError:
             return Ledger()
         data = check_type(dict, parse_json(text))
-        if data["format"] not in (1, 2, FORMAT):
+        if data["format"] not in range(1, FORMAT + 1):
             raise ValueError("a later release has written it")
         runs = check_type(dict, data["runs"]).items()
         bookings = {name: Booking(**each) for name, each in runs}

@@ -28,6 +28,7 @@ from diamond.dsl.vocabulary.queries.roles import find_person_column, has_noisy_m
 from diamond.runtime.base.storage.run_layout import PRIVACY_FILE
 from diamond.runtime.extensions.privacy.ledger import edit_ledger, read_ledger
 from diamond.runtime.failures import SetupError
+from diamond.runtime.upgrade.budgets import UNLISTED_FILES, list_outside
 
 TITLE = "differential privacy"
 _UNITS: dict[type, str] = {
@@ -43,15 +44,6 @@ _ANY_UNIT = "one training example; a person with several examples is not covered
 # resumed run recognizes them by their stored text, which therefore must not change.
 _PRETRAINED = "whatever the pretrained weights have learned of the same rows"
 _CHOSEN = "which checkpoint `keep` or `stop` chooses, by held-out metrics without noise"
-_OLD_FILES = (
-    "what diamondc 0.3.0 stored of this run: each data file's name and digest in its "
-    "checkpoints, and the sampled rows of large files in `blocks/`; also any "
-    "pretrained weights, and any choice by `keep` or `stop`"
-)
-# Only release 0.3.0 stored an exception that begins with these words. A stored promise
-# that has one is therefore from that release, and gets `_OLD_FILES` added to its
-# exceptions.
-_OLD_MARK = "digests in the run directory"
 
 
 def keeps_evaluations(policies: Iterable[Policy | None]) -> bool:
@@ -89,9 +81,9 @@ def make_promise(
     lasting = {
         _PRETRAINED: scheme.train.pretrained or get_folder(scheme.model),
         _CHOSEN: scheme.train.keep or scheme.train.stop,
-        _OLD_FILES: False,
+        UNLISTED_FILES: False,
     }
-    used, column = _list_outside(earlier or {}), find_person_column(scheme)
+    used, column = list_outside(earlier or {}), find_person_column(scheme)
     unit = _UNITS.get(type(scheme.data), _ANY_UNIT)
     if column:
         unit = f"one person, with all the rows that have their `{column}`"
@@ -157,14 +149,6 @@ def _list_table_exceptions(scheme: Scheme) -> Iterator[str]:
         )
 
 
-def _list_outside(promise: Mapping[str, Any]) -> list[Any]:
-    """Returns a stored promise's exceptions, with those that release 0.3.0 omitted."""
-    outside = promise.get("outside")
-    lines = outside if isinstance(outside, list) else []
-    is_old = any(str(line).startswith(_OLD_MARK) for line in lines)
-    return [_OLD_FILES, *lines] if is_old else lines
-
-
 def format_promise(promise: Mapping[str, Any]) -> list[str]:
     """Returns lines for a result of `make_promise` or `read_promise`."""
     if not promise:
@@ -210,6 +194,6 @@ def read_promise(run_dir: Path) -> dict[str, Any]:
             counts = [
                 {"steps": x.steps, "used": x.num_drawn} for x in ledger.runs.values()
             ]
-            outside = {"outside": _list_outside(ledger.promise)}
+            outside = {"outside": list_outside(ledger.promise)}
             return ledger.promise | outside | next(iter(counts), {})
     return {}

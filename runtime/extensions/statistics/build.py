@@ -7,7 +7,6 @@ entry point for a run.
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import numpy as np
@@ -29,7 +28,6 @@ from diamond.dsl.vocabulary.sums import (
     get_also,
     get_description,
 )
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.tasks.sums_contract import (
     Arrays,
     Columns,
@@ -109,7 +107,6 @@ def _make_built_in(
     model: Any,
     columns: Columns,
     tolerance: float,
-    rules: Rules,
     unfitted: tuple[str, ...],
 ) -> Sums:
     """Builds a built-in model, with any transforms of its features.
@@ -122,8 +119,6 @@ def _make_built_in(
         return kaplan_meier(model, columns, tolerance, unfitted)
     if not isinstance(model, Regression):
         return MODELS[type(model)](model, columns, tolerance)
-    if make is regression and rules.keeps_rough_errors:
-        make = partial(regression, refines_errors=False)
     design = Design(model.terms, columns, unfitted)
     is_derived = bool(model.terms or unfitted)
     fitted = design.columns if is_derived else columns
@@ -139,14 +134,14 @@ def _make_built_in(
     return design.adapt(main) if is_derived else main
 
 
-def make_sums(scheme: Scheme, columns: Columns, rules: Rules = CURRENT) -> Sums:
+def make_sums(scheme: Scheme, columns: Columns) -> Sums:
     """Builds a scheme's model, or raises `ValueError` if it does not suit the data."""
     model, tolerance = scheme.model, scheme.train.tolerance
     if not isinstance(model, PluginSums):
         unfitted = get_description(model).unfitted
-        main = _make_built_in(model, columns, tolerance, rules, unfitted)
+        main = _make_built_in(model, columns, tolerance, unfitted)
         for part in get_also(model):
-            other = _make_built_in(part, columns, tolerance, rules, unfitted)
+            other = _make_built_in(part, columns, tolerance, unfitted)
             main = join_sums(main, term_name(part), other)
         return main
     algorithm = model.make_sums(columns)

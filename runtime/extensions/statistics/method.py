@@ -111,7 +111,7 @@ def open_session(scheme: Scheme, data: Dataset, options: ReadOptions) -> Session
     if isinstance(scheme.model, Logistic) and not columns.classes:
         raise ValueError("`logistic` needs targets that are the indices of classes")
     num_devices = math.prod(axis.size for axis in scheme.mesh)
-    model, seed = make_sums(scheme, columns, options.rules), scheme.train.seed
+    model, seed = make_sums(scheme, columns), scheme.train.seed
     takes_views = isinstance(scheme.model, Regression)
     passes = Passes(model, columns, data, num_devices, seed, takes_views)
     if model.measure is None and count_held_out(data):

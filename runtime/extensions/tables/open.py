@@ -20,7 +20,6 @@ from diamond.dsl.vocabulary.models import Clicks
 from diamond.dsl.vocabulary.queries.regime import find_model_entry, has_clusters
 from diamond.dsl.vocabulary.queries.roles import list_cohort_settings
 from diamond.dsl.vocabulary.sums import Factors
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import (
     NO_TARGET,
@@ -32,6 +31,7 @@ from diamond.runtime.core.data.dataset import (
 )
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.persons import group_by_person
+from diamond.runtime.core.data.rules import unset_empty_inputs
 from diamond.runtime.core.data.sites.doubts import (
     GAPS,
     KINDS_WITHOUT_ROWS,
@@ -73,7 +73,6 @@ from diamond.runtime.extensions.tables.rows.known import state_known
 from diamond.runtime.extensions.tables.rows.layout import (
     choose_columns,
     count_row_bytes,
-    is_unnamed,
     list_unfitted,
 )
 from diamond.runtime.extensions.tables.rows.levels import (
@@ -308,12 +307,6 @@ class ScannedTable(NamedTuple):
         # such line, since its results show the classes by name.
         if reader.class_encoding.values and not reader.is_exact:
             log(format_classes(reader.class_encoding.values))
-        if self.blocks[0].file.rules.guesses_types:
-            if any(map(is_unnamed, self.layout.numbers)):
-                old_formats.warn(log, "a column of row numbers is an input")
-            classes = reader.class_encoding.values
-            if any("" in names for names in (*stats.categories, classes)):
-                old_formats.warn(log, "an empty text counts as a name")
         # These doubts are about the values of all sites. Each site tells of those to
         # which its own values give rise.
         own = {doubt.key for doubt in list_name_doubts(self.stats, self.layout)}
@@ -375,7 +368,7 @@ def scan_table(config: Table, options: ReadOptions) -> ScannedTable:
 def _scan(config: Table, options: ReadOptions) -> ScannedTable:
     """Does the work of `scan_table`, which collects the doubts that this logs."""
     root, model, loss, log = options.root, options.model, options.loss, options.log
-    config = options.rules.unset_empty_inputs(config, model)
+    config = unset_empty_inputs(config, model)
     entry = find_model_entry(model)
     regime = entry.regime
     is_exact, has_codes = regime.precision == "fp64", isinstance(model, Factors)
@@ -442,11 +435,7 @@ def _scan(config: Table, options: ReadOptions) -> ScannedTable:
 
     is_fp64 = blocks[0].file.dtype is np.float64
     if max(num_bytes, category_bytes) * (2 if is_fp64 else 1) <= MAX_IN_MEMORY_BYTES:
-        table = build(*scan_rows(blocks, config, layout, limit))
-        if is_guessed and not any(block.file.is_converted for block in blocks):
-            for fault in _list_faults_of_format_1(table):
-                old_formats.warn(log, fault)
-        return table
+        return build(*scan_rows(blocks, config, layout, limit))
 
     def scan() -> tuple[HeldOutSplit, TableStats]:
         log(f"reading {num_rows:,} rows once, to compute column statistics")
@@ -462,28 +451,3 @@ def _scan(config: Table, options: ReadOptions) -> ScannedTable:
     cached = load_or_compute(root, blocks, settings, scan)
     split_fields, stats_fields = lists_to_tuples(cached)
     return build(HeldOutSplit(*split_fields), TableStats(*stats_fields), is_large=True)
-
-
-def _list_faults_of_format_1(old: ScannedTable) -> Iterator[str]:
-    """Yields what a run of format 1 reads wrongly, as phrases for a warning.
-
-    A run whose directory began in format 1 was started by the first release, and keeps
-    that release's way of parsing (`data/old_formats.py`). The faults are found by
-    reading the files again by the current rules.
-    """
-    try:
-        new = scan_table(
-            old.config, ReadOptions(old.options.root, loss=old.options.loss)
-        )
-    except DataError as error:
-        yield f"it accepts what a new run would refuse ({error})"
-        return
-    if (count := old.stats.num_rows) != new.stats.num_rows:
-        yield f"it finds {count:,} rows instead of {new.stats.num_rows:,}"
-    elif old.config.time and old.split.counts != new.split.counts:
-        yield "it holds out other rows than the latest"
-    columns = (*old.layout.categories, old.layout.target)
-    names = [(*each.stats.categories, each.stats.target_counts) for each in (old, new)]
-    for column, before, now in zip(columns, *names, strict=False):
-        if len(before) != len(now):
-            yield f"`{column}` has {len(before):,} values instead of {len(now):,}"

@@ -36,6 +36,7 @@ from diamond.runtime.base.system.stop_signals import (
     record_stop_signals,
 )
 from diamond.runtime.core.checkpoints.manifest import FORMAT_VERSION
+from diamond.runtime.core.data.dataset import no_log
 from diamond.runtime.core.training.metrics import NOT_CONVERGED, MetricsCallback
 from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.core.training.saving.run_directory import open_run
@@ -97,6 +98,7 @@ from diamond.runtime.federation.state.results import (
 )
 from diamond.runtime.federation.state.saved_work import BehindError, SavedWork
 from diamond.runtime.upgrade.former_defaults import state_former_defaults
+from diamond.runtime.upgrade.runs import find_served_origin
 
 _STOPPED_IN_PLANNING = "stopped while planning; the same command resumes"
 
@@ -206,7 +208,7 @@ def serve_sites(
             )
         except RestartError as error:
             port = error.port
-            progress.note(f"{error}; all sites describe their data anew, for step 0")
+            progress.note(str(error))
         except _PauseError as error:
             port = error.port
             progress.note(f"{error}; all have saved, and wait for it")
@@ -244,8 +246,9 @@ def _choose_serving(scheme: Scheme, options: ServeOptions) -> Serving[Any]:
         origin, _ = split_checkpoint(options.branch_from)
         num_hosts = num_hosts or recall_hosts(scheme, origin)
         record = record if record.scheme else read_record(origin)
-    began_in = record.format if record.saved else None
-    scheme = keep_best_of_stop(state_former_defaults(scheme, began_in))
+    if record.saved:
+        scheme = find_served_origin(record.format).restate(scheme, no_log)
+    scheme = keep_best_of_stop(scheme)
     return choose_serving(scheme, num_hosts)
 
 

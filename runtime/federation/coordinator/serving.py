@@ -23,7 +23,6 @@ from diamond.runtime.actors.stages.job import describe_stages
 from diamond.runtime.assembly.preflight import preflight
 from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.data.dataset import LogFn, no_log
-from diamond.runtime.core.data.old_formats import find_rules
 from diamond.runtime.core.training.saving.fit import check_former_state
 from diamond.runtime.core.training.saving.run_store import WAY_OUT
 from diamond.runtime.core.training.saving.start import Start
@@ -52,6 +51,7 @@ from diamond.runtime.federation.state.cuts import find_blocks
 from diamond.runtime.federation.state.growth import add_sites, record_batch
 from diamond.runtime.federation.state.record import Record, read_record
 from diamond.runtime.federation.state.row_length import resize_rows
+from diamond.runtime.upgrade.runs import find_served_origin
 
 
 def choose_serving(scheme: Scheme, num_hosts: int | None = None) -> Serving[Any]:
@@ -218,18 +218,20 @@ class ReplicaServing(Serving[ReplicaSpec]):
         self, record: Record, root: Path, run_dir: Path, note: LogFn
     ) -> ReplicaSpec:
         """Plans for the data of all sites together."""
-        rules = find_rules(record.format)
-        data = make_stand_in(self.scheme, self._resize_summaries(record))
-        return plan_replicas(self.scheme, root, data, note, is_traced=True, rules=rules)
+        origin = find_served_origin(record.format)
+        # Sites keep a run's origin once they have described their data to it.
+        scheme = origin.restate(self.scheme, no_log)
+        data = make_stand_in(scheme, self._resize_summaries(record))
+        rules = origin.choose_rules(scheme)
+        return plan_replicas(scheme, root, data, note, is_traced=True, rules=rules)
 
     def has_outdated_counts(self, record: Record) -> bool:
         """Compares the rows of the recorded summaries with those of the scheme."""
         return self._resize_summaries(record) != record.gathered.get(SUMMARY, [])
 
     def _resize_summaries(self, record: Record) -> list[Any]:
-        rules = find_rules(record.format)
         summaries = record.gathered.get(SUMMARY, [])
-        return [resize_rows(summary, self.scheme, rules) for summary in summaries]
+        return [resize_rows(summary, self.scheme) for summary in summaries]
 
     def list_programs(self, spec: ReplicaSpec) -> list[Program]:
         """Returns the one program that all sites run."""
@@ -312,8 +314,8 @@ class StageServing(Serving[PipelineSpec]):
         self, record: Record, root: Path, run_dir: Path, note: LogFn
     ) -> PipelineSpec:
         """Plans for the described data, and records how much of it is evaluated."""
-        rules = find_rules(record.format)
-        description = resize_rows(record.gathered[SUMMARY][0], self.scheme, rules)
+        rules = find_served_origin(record.format).choose_rules(self.scheme)
+        description = resize_rows(record.gathered[SUMMARY][0], self.scheme)
         run = RunDirectory(run_dir.resolve())
         hosted = self.hosted._replace(saved_cut=find_blocks(record.meta))
         spec = plan_stages(

@@ -33,8 +33,7 @@ class FetchedCopy:
     Attributes:
         copies: The intact copies, oldest first.
         meta: The metadata of the newest of them, or nothing if there is none.
-        backup: The record backup that the coordinator had for itself. Format 4 has
-            none.
+        backup: The record backup that the coordinator had for itself, if any.
     """
 
     copies: list[CheckpointId]

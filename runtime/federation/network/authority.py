@@ -498,7 +498,7 @@ class Authority:
                 listing.addresses[int(site)] = check_type(str, address)
             listing.given_address = check_type(str, fields.get("given_address", ""))
         for site, entry in listing.sites.items():
-            # Before version 6, the list did not say which address a site knows.
+            # A stored list may not say which address a site knows.
             entry.address = entry.address or listing.find_target(site)
         return listing
 

@@ -35,8 +35,8 @@ from diamond.runtime.actors.rounds.state_transfer import (
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.checkpoints import leaves, resize
 from diamond.runtime.core.data.dataset import Dataset, LogFn
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.tasks.tracing import trace_model_state
 from diamond.runtime.core.training.evaluation.site_metrics import choose_bins

@@ -32,7 +32,7 @@ from diamond.runtime.federation.site import consent
 from diamond.runtime.federation.site.audit import AuditLog
 from diamond.runtime.federation.site.consent import AskConsent, Earlier
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.upgrade.former_defaults import LAST_FORMAT, omit_former_defaults
+from diamond.runtime.upgrade.former_defaults import spell_as_begun
 
 
 class ConsentDialog:
@@ -75,7 +75,7 @@ class ConsentDialog:
         self._who = who
         self.text = ""
         self._run = ""
-        self._format = LAST_FORMAT + 1
+        self._format: int | None = None
         self.listing: Listing = {}
         self.hosts: int | None = None
         self.norms: dict[str, str] = {}
@@ -98,10 +98,6 @@ class ConsentDialog:
         self._run = offer.run
         self._format = offer.format
 
-    def _spell(self, scheme: Scheme) -> Scheme:
-        """Returns a scheme as an earlier release showed it, if that began the run."""
-        return omit_former_defaults(scheme) if self._format <= LAST_FORMAT else scheme
-
     def agree_to_fetch(
         self, scheme: Scheme, path: Path, policies: Collection[Policy]
     ) -> None:
@@ -112,7 +108,7 @@ class ConsentDialog:
         model is there, before anything about the data is sent.
         """
         text = describe_run(
-            scheme=self._spell(scheme),
+            scheme=spell_as_begun(scheme, self._format),
             site=self._site,
             address=self._address,
             preview=None,
@@ -147,7 +143,7 @@ class ConsentDialog:
     ) -> None:
         """Returns once the log has the site's consent to all that will leave."""
         text = describe_run(
-            scheme=self._spell(scheme),
+            scheme=spell_as_begun(scheme, self._format),
             site=self._site,
             address=self._address,
             preview=preview,

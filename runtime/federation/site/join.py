@@ -21,7 +21,6 @@ from diamond.runtime.base.console.progress import Progress
 from diamond.runtime.base.storage.sites import write_presence
 from diamond.runtime.base.system.background import repeat_in_background
 from diamond.runtime.base.system.notes import as_warning
-from diamond.runtime.core.data.old_formats import CURRENT, Rules, find_rules
 from diamond.runtime.core.data.place import Place, parse_sizes
 from diamond.runtime.core.training.result import TrainingResult
 from diamond.runtime.extensions.policy.daily_limit import collect_policies
@@ -45,7 +44,7 @@ from diamond.runtime.federation.spec.run_spec import count_bytes
 from diamond.runtime.federation.state.growth import may_change_batch
 from diamond.runtime.federation.state.record import read_site_file
 from diamond.runtime.federation.state.results import decode_result
-from diamond.runtime.upgrade.former_defaults import state_former_defaults
+from diamond.runtime.upgrade.runs import find_served_origin
 
 REDIAL_SECONDS = 2.0  # the first pause before the site dials again
 # Each pause is `BACKOFF` times the one before, up to `MAX_BACKOFF` times the first. The
@@ -213,9 +212,7 @@ class _Site:
             refuse("work before it had sent a scheme")
         self._check_offer(offer, link)
         self._backoff = 1.0
-        # No run between machines has format 1, whose rules also read hidden files.
-        rules = CURRENT if offer.format == 1 else find_rules(offer.format)
-        self._training = self._training or self._prepare(link, rules)
+        self._training = self._training or self._prepare(link)
         return self._training.attend(link)
 
     def _check_offer(self, offer: protocol.Offer, link: Link) -> None:
@@ -226,13 +223,14 @@ class _Site:
         if not self._state.take_offer(offer, spec):
             self._training = None
 
-    def _prepare(self, link: Link, rules: Rules) -> ReplicaSite | StageSite:
+    def _prepare(self, link: Link) -> ReplicaSite | StageSite:
         """Agrees on the spec, and compiles the site's part in it."""
         state = self._state
         site = self._state.identity.site
         scheme = state.options.load(state.dialog.text)
-        scheme = keep_best_of_stop(state_former_defaults(scheme, state.offer.format))
-        scheme = rules.keep_unit(scheme, state.progress.note)
+        origin = find_served_origin(state.offer.format)
+        scheme = keep_best_of_stop(origin.restate(scheme, state.progress.note))
+        rules = origin.choose_rules(scheme)
         num_hosts = state.dialog.hosts
         has_policy = bool(state.options.policies)
         hosted, num_sites = check_site_scheme(scheme, num_hosts, has_policy=has_policy)

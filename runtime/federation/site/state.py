@@ -43,6 +43,7 @@ from diamond.runtime.federation.spec.run_spec import RunSpec
 from diamond.runtime.federation.stages.batches import DataDescription, is_same_data
 from diamond.runtime.federation.state.branches import check_origin
 from diamond.runtime.federation.state.record import read_site_file
+from diamond.runtime.upgrade.served import is_recounted
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -179,7 +180,9 @@ class SiteState:
             self.check_data(offer.description)
         if (file.accepted, file.num_restarts) != (dialog.digest, offer.restarts):
             file.result = None
-        elif not offer.asks_for_data:
+        elif not (
+            offer.asks_for_data or is_recounted(self.description, offer.description)
+        ):
             return True
         self.stack.close()  # This frees what was reserved of a privacy budget.
         return False

@@ -24,7 +24,6 @@ from diamond.runtime.base.storage.run_layout import COLUMNS
 from diamond.runtime.core.data import Batch, Dataset
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import Fingerprint
-from diamond.runtime.core.data.old_formats import FORMAT_3_MARKER
 from diamond.runtime.core.data.python.user_arrays import Padded
 from diamond.runtime.core.data.python.user_datasets import (
     FunctionDataset,
@@ -67,9 +66,7 @@ def summarize(scheme: Scheme, data: Dataset, site: int) -> SiteSummary:
     # turns that check off. They may rightly read their files differently, as with
     # another delimiter, and have already agreed on the columns' statistics.
     preprocessing = {} if has_private_files(scheme) else data.fingerprint.preprocessing
-    # A run of format 3 has stored this digest from before its data had that marker.
-    entries = {k: x for k, x in preprocessing.items() if {k: x} != FORMAT_3_MARKER}
-    text = json.dumps(entries, sort_keys=True)
+    text = json.dumps(preprocessing, sort_keys=True)
     summary["preprocessing"] = hashlib.sha256(text.encode()).hexdigest()
     summary["template"] = template
     if isinstance(scheme.model, Clicks):

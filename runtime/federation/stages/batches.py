@@ -10,8 +10,8 @@ Each site that has data describes it, and the coordinator merges that into the r
     encoding    a digest of the tokenizer and of the names of the classes
     evaluated   how many held-out examples are evaluated, or None until it is planned
 
-A run that Diamond 0.4.0 began lacks the last three, and evaluates all examples. So
-does a new run, but a stored one may have fewer, and keeps them to compare its metrics.
+A stored run may lack the last three, and then evaluates all examples. So does a new
+run, but a stored one may have fewer, and keeps them to compare its metrics.
 The description changes only under `--change`, and then also has `FIRST_STEP`.
 """
 
@@ -190,9 +190,7 @@ def open_planned_data(
     if "files" in description:
         # All machines store the same digest, so a checkpoint is valid at any of them.
         digests = {CONTENTS_KEY: _digest(description["files"])}
-        fingerprint = replace(
-            fingerprint, digests=digests, checksums={}, legacy_digest=None
-        )
+        fingerprint = replace(fingerprint, digests=digests, checksums={})
     bounds = {k: rows.searchsorted([x, x + n]).tolist() for k, (x, n) in named.items()}
     return PlannedData(
         read_batch=source.batch_at,

@@ -33,9 +33,9 @@ from diamond.runtime.base.storage.sites import BLOCKS_FIELD, FIRST_STEP
 from diamond.runtime.core.checkpoints import identity, leaves
 from diamond.runtime.core.data import Batch, Dataset
 from diamond.runtime.core.data.dataset import LogFn
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.python.user_datasets import count_held_out
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.core.training.schedule import crosses_multiple
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.devices import prepare_devices

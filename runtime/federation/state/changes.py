@@ -21,6 +21,7 @@ from diamond.runtime.federation.state.record import Record
 
 ADDED = "was added"
 CHANGED = "has changed its data or its folder"
+_ANEW = "all sites describe their data anew, for step 0"
 
 
 class RestartError(Exception):
@@ -29,10 +30,11 @@ class RestartError(Exception):
     Args:
         cause: What has happened, as a clause.
         port: The port on which to serve again.
+        outcome: What follows from it, as a clause.
     """
 
-    def __init__(self, cause: str, port: int) -> None:
-        super().__init__(cause)
+    def __init__(self, cause: str, port: int, outcome: str = _ANEW) -> None:
+        super().__init__(f"{cause}; {outcome}")
         self.port = port
 
 

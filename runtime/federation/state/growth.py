@@ -16,7 +16,7 @@ from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.dsl.vocabulary.queries.roles import has_private_files, is_masked
 from diamond.runtime.base.system.notes import NoteFn
 from diamond.runtime.core.checkpoints import compatibility, identity
-from diamond.runtime.core.data.dataset import CONTENTS_KEY
+from diamond.runtime.core.data.dataset import CONTENTS_KEY, no_log
 from diamond.runtime.core.data.place import Place, parse_sizes
 from diamond.runtime.core.data.sites.summaries import combine
 from diamond.runtime.core.training.saving.fit import check_former_optimizer
@@ -37,7 +37,7 @@ from diamond.runtime.federation.state.changes import ADDED, must_restart
 from diamond.runtime.federation.state.cuts import find_blocks, recut_meta
 from diamond.runtime.federation.state.record import FormerSettings, Record
 from diamond.runtime.federation.state.row_length import copy_context
-from diamond.runtime.upgrade.former_defaults import state_former_defaults
+from diamond.runtime.upgrade.runs import find_served_origin
 
 # The other settings have shaped the sites' descriptions of their data, or their privacy
 # budgets, both of which last for the whole run.
@@ -188,7 +188,7 @@ def record_batch(record: Record, scheme: Scheme, run_dir: Path) -> None:
 def _read_served_scheme(record: Record, run_dir: Path) -> Scheme:
     """Returns the scheme that was last served, with the defaults of its run."""
     written = identity.read_saved_scheme({"scheme": record.scheme}, run_dir)
-    return state_former_defaults(written, record.format)
+    return find_served_origin(record.format).restate(written, no_log)
 
 
 def _copy_batch(old: Scheme, new: Scheme) -> Scheme:

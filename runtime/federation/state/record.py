@@ -25,7 +25,7 @@ from diamond.runtime.base.storage.sites import (
     check_version,
 )
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
-from diamond.runtime.core.checkpoints.identity import upgrade_meta
+from diamond.runtime.core.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.core.data.place import BatchSize
 from diamond.runtime.core.training.schedule import is_archive_due
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
@@ -33,6 +33,8 @@ from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 from diamond.runtime.federation.messages.protocol import SUMMARY, TrainingStart
 from diamond.runtime.federation.state.cuts import find_blocks
 from diamond.runtime.federation.state.timeline import MAX_STARTS, Timeline
+from diamond.runtime.upgrade.metadata import upgrade_meta
+from diamond.runtime.upgrade.served import upgrade_record
 
 SITE_FILE = "site.json"
 MAX_SITE_BYTES = 2**24
@@ -57,7 +59,7 @@ class DataChange(TypedDict):
         site: The site's index.
         what: What has happened, in words that can follow "site 2".
         step: The step from which it has trained on the new data, if it has yet.
-        mark: Its value in `Record.marks` before. Records of versions 1 and 2 lack it.
+        mark: Its value in `Record.marks` before. A stored change may lack it.
     """
 
     site: int
@@ -121,7 +123,7 @@ class Record:
     result: dict[str, Any] | None = None
     has_model: bool = False
     served: list[int] = field(default_factory=list)
-    format: int = 2  # A record without this key is of format 2.
+    format: int = FORMAT_VERSION
     left_out: list[int] = field(default_factory=list)
     scans: dict[str, Any] = field(default_factory=dict)
     marks: dict[str, str] = field(default_factory=dict)
@@ -138,13 +140,6 @@ class Record:
     starts: list[TrainingStart] = field(default_factory=list)
     ordered_step: int = 0
     absentees: dict[str, list[int]] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        # A stored record of version 1 has no `scans`, so they are taken from
-        # `gathered`.
-        if not self.scans:
-            scans = enumerate(self.gathered.get("scan", ()))
-            self.scans = {str(site): scan for site, scan in scans}
 
     @property
     def timeline(self) -> Timeline:
@@ -308,7 +303,7 @@ def _parse_record(**stored: Any) -> Record:
     for name in ("saved", "archived", "origin", "former", "sizes", "starts", "changes"):
         if name in stored:
             stored[name] = from_json(stored[name], hints[name])
-    record = Record(**stored)
+    record = Record(**upgrade_record(stored))
     record.meta = upgrade_meta(record.meta, record.format)
     record.former = [
         FormerSettings(x.last_step, upgrade_meta(x.meta, record.format))
@@ -347,8 +342,8 @@ class SiteFile:
             contents.
         num_restarts: The value of `Record.num_restarts` under which the site's
             checkpoints were trained.
-        coordinator: Stands for the key of the coordinator that the site follows. Files
-            before version 4 lack it.
+        coordinator: Stands for the key of the coordinator that the site follows. A
+            stored file may lack it.
         redirect: After `join --coordinator`, a digest of the invitation, and the
             address that takes the place of the one in it.
     """

@@ -49,6 +49,7 @@ from diamond.runtime.federation.messages.protocol import (
 )
 from diamond.runtime.federation.state.record import DataChange, FormerSettings, Record
 from diamond.runtime.federation.state.timeline import Timeline
+from diamond.runtime.upgrade.served import upgrade_backup
 
 BACKUP_FILE = "sites/memo.json"
 SCHEME_FILE = "sites/served.diamond"
@@ -75,7 +76,7 @@ class RecordBackup(Message, kind="memo"):
 
     Attributes:
         time: The coordinator's clock at the latest delta. It decides only between
-            record backups of one revision, such as those of format 4, which have none.
+            record backups of one revision, or without any.
         history: The history under which the site was last told to train.
         num_stages: The number of sites that together have one whole checkpoint.
         pin: The digests of the pretrained weights with which the run began, if any.
@@ -123,7 +124,7 @@ class RecordBackup(Message, kind="memo"):
 
 def parse_backup(fields: dict[str, Any]) -> RecordBackup:
     """Returns a backup, or raises `ValueError` with a reason to drop its site."""
-    fields = {"revision": 0, "starts": [], "signature": ""} | fields  # for format 4
+    fields = upgrade_backup(fields)
     with contextlib.suppress(ValueError):
         backup = to_typed(
             RawMessage(fields | {"kind": RecordBackup.kind}), index_kinds(RecordBackup)

@@ -8,8 +8,6 @@ from dataclasses import replace
 from typing import Any
 
 from diamond.dsl.vocabulary import Chats, Scheme, Text, Transformer
-from diamond.dsl.vocabulary.data import CHAT_CONTEXT
-from diamond.runtime.core.data.old_formats import Rules
 from diamond.runtime.failures import SetupError
 
 
@@ -41,9 +39,7 @@ def copy_context(old: Scheme, new: Scheme, way_out: str) -> Scheme:
     return old
 
 
-def resize_rows(
-    summary: dict[str, Any], scheme: Scheme, rules: Rules
-) -> dict[str, Any]:
+def resize_rows(summary: dict[str, Any], scheme: Scheme) -> dict[str, Any]:
     """Returns a site's description of its data with the rows that `scheme` has.
 
     With that, the coordinator can judge a change before it asks any site. The counts
@@ -52,10 +48,7 @@ def resize_rows(
     model, data = scheme.model, scheme.data
     if not (isinstance(model, Transformer) and isinstance(data, Text | Chats)):
         return summary
-    length = model.context
-    if isinstance(data, Chats):
-        usual = min(length, CHAT_CONTEXT) if rules.misreads_chats else length
-        length = data.context or usual
+    length = (isinstance(data, Chats) and data.context) or model.context
     layouts = summary["shapes"].items()
     shapes = {name: [dtype, [shape[0], length]] for name, (dtype, shape) in layouts}
     return summary | {"shapes": shapes}

@@ -60,7 +60,7 @@ def is_coordinator_behind(offer: Offer, own: Inventory) -> bool:
     backup = _read_own_backup(own)
     if backup and backup.revision:
         return not offered.includes(backup.timeline)
-    # A record backup of format 4 has no timeline, and older sites have none. Only their
+    # This site has no record backup, or a stored one without a timeline. So only the
     # steps can be compared, unless the run has started anew since.
     if own.restarts != offer.restarts:
         return own.restarts > offer.restarts

@@ -16,18 +16,14 @@ import jax
 import numpy as np
 
 from diamond.dsl.vocabulary.queries.base_model import get_adapter_folder
-from diamond.runtime.base.storage.caches.former_copies import read_inherited_time
 from diamond.runtime.base.storage.caches.seals import read_checksum
 from diamond.runtime.base.system.plugin_errors import list_plugin_files
 from diamond.runtime.core.checkpoints.identity import describe_run
 from diamond.runtime.core.tasks.user_code.digests import CodeDigests
 from diamond.runtime.core.training.session import Session
-from diamond.runtime.upgrade.former_defaults import (
-    LAST_FORMAT,
-    omit_former_defaults,
-    state_former_defaults,
-)
 from diamond.runtime.upgrade.former_words import restore_ones
+from diamond.runtime.upgrade.image_copies import read_inherited_time
+from diamond.runtime.upgrade.journals import spell_training
 
 # A larger file is known by its size and time of change, as reading it takes too long.
 MAX_HASHED_BYTES = 2**30
@@ -42,7 +38,7 @@ class PluginDigests(NamedTuple):
 
     Attributes:
         statements: That of the code without its comments, docstrings and layout.
-        files: That of the bytes, which the names of journal format 2 contain.
+        files: That of the bytes, which the `former` name of a training contains.
     """
 
     statements: str = ""
@@ -58,7 +54,7 @@ class TrainingIdentity(NamedTuple):
     Attributes:
         settings: A digest of the settings, the data, the weights and the plugins' text.
         code: The digests of what the user's code computes.
-        former: The training's name in a journal of format 2.
+        former: The training's name in an earlier journal (`upgrade/journals.py`).
     """
 
     settings: str
@@ -78,13 +74,10 @@ def identify_training(
         held_out: The result of `hash_held_out`.
     """
     train, fingerprint = session.scheme.train, session.data.fingerprint
-    # Journals of format 4 know their trainings by the spelling of their time.
-    spelled = omit_former_defaults(session.scheme)
+    has_own_model = session.parts.model is not None
+    spelled, more = spell_training(session.scheme, has_own_model=has_own_model)
     run = describe_run(spelled, "mesh", fingerprint.digests, session.user_parts)
-    is_own = session.parts.model is not None
-    stated = state_former_defaults(session.scheme, LAST_FORMAT, has_own_model=is_own)
-    if stated != session.scheme:
-        run["fields"]["defaults"] = LAST_FORMAT + 1
+    run["fields"] |= more
     del run["fields"]["train.seed"], run["versions"]["python"]
     run["versions"]["diamondc"] = TRAINING_VERSION
     # The digests cover only the shapes of files that are read lazily.

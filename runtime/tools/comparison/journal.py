@@ -18,9 +18,7 @@ from diamond.runtime.base.storage.untrusted_json import parse_json
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.failures import SetupError, format_reason
 
-# Formats 2 to 4 only add keys: those for reports, the records of `names.py`, and a
-# sweep's use of shortcuts. So a journal of an earlier format is appended to.
-# A sweep of format 5 has other defaults (`upgrade/former_defaults.py`).
+# A new format needs a migration in `upgrade/journals.py`.
 FORMAT = 5
 _HEADERS = [json.dumps({"format": n}).encode() for n in range(1, FORMAT + 1)]
 
@@ -125,16 +123,6 @@ class Journal:
                 if isinstance(row := parse_json(line), list):
                     *key, value = row
                     self._values[tuple(key)] = value
-
-
-def has_former_defaults(path: Path) -> bool:
-    """Returns whether a file is a journal that began in a format up to 4."""
-    with (
-        contextlib.suppress(OSError),
-        os.fdopen(open_regular(path.parent, path.name), "rb") as file,
-    ):
-        return file.readline(64).rstrip() in _HEADERS[:4]
-    return False
 
 
 def open_result(journal: Path, note: Callable[[str], None]) -> Journal:

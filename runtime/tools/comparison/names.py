@@ -2,7 +2,7 @@
 
 A user's code is compared with a tolerance, so no hash alone can name its training. A
 journal therefore has a record of the code for each such name. A record also leads to a
-name of journal format 2, which is another hash.
+name in an earlier journal, which is another hash.
 """
 
 import hashlib

@@ -63,14 +63,18 @@ from diamond.runtime.tools.comparison.identity import (
     hash_held_out,
     identify_training,
 )
-from diamond.runtime.tools.comparison.journal import Journal, has_former_defaults
+from diamond.runtime.tools.comparison.journal import Journal
 from diamond.runtime.tools.comparison.names import RECORD_KEY, TrainingName, choose_name
 from diamond.runtime.tools.monitoring.status import read_run_info
 from diamond.runtime.tools.sweeps.programs import Programs
 from diamond.runtime.tools.sweeps.standings import SEARCH_KEY, Standings
 from diamond.runtime.tools.sweeps.trial import Trial
-from diamond.runtime.upgrade.former_defaults import LAST_FORMAT, state_former_defaults
 from diamond.runtime.upgrade.former_words import restore_ones
+from diamond.runtime.upgrade.journals import (
+    has_former_defaults,
+    keep_defaults,
+    spell_stop,
+)
 
 if TYPE_CHECKING:
     from diamond.runtime.tools.sweeps.proposals import Proposer
@@ -181,20 +185,22 @@ class Search(Standings):
                 if has_former_defaults(path)
             ]
         )
-        if not (earlier and self._open(LAST_FORMAT) in earlier):
+        if not (earlier and self._open(is_earlier=True) in earlier):
             self._open()
 
-    def _open(self, began_in: int | None = None) -> str:
-        """Opens the scheme with the defaults of a format, and names its directory."""
+    def _open(self, *, is_earlier: bool = False) -> str:
+        """Opens the scheme, with former defaults if need be, and names its folder."""
         subject, options, note = self.subject, self.options, self._note
         scheme, _, source_map = subject.start
         root = Path(subject.source.name).parent
 
+        def restate(scheme: Scheme) -> Scheme:
+            is_own = options.parts.model is not None
+            return keep_defaults(scheme, has_own_model=is_own) if is_earlier else scheme
+
         def opener(scheme: Scheme) -> Session:
             return open_session(
-                state_former_defaults(
-                    scheme, began_in, has_own_model=options.parts.model is not None
-                ),
+                restate(scheme),
                 root,
                 num_devices=count_trial_devices(scheme, options.num_devices),
                 peers=options.peers,
@@ -207,7 +213,7 @@ class Search(Standings):
         self.programs = Programs(opener, paths, self._take_shortcuts)
         with keep_precision(), source_map.locate_errors():
             session = self.programs.prepare(scheme)
-            keep = state_former_defaults(scheme, began_in).train.keep
+            keep = restate(scheme).train.keep
             check_measurable(
                 session, make_target(options.criterion or keep or Best(), 0)
             )
@@ -216,10 +222,8 @@ class Search(Standings):
             code = training.code | _digest_listed_code(subject, opener)
         # These decide how a run ends, although not what it computes at a step.
         train = session.scheme.train
-        # Journals of format 4 know `stop` without its `result`.
-        keep, stop = scheme.train.keep, scheme.train.stop
-        spelled = stop and repr(stop).replace(", result=None", "")
-        rules = train.seed, train.evaluate, keep, spelled, train.non_finite
+        keep, stop = scheme.train.keep, spell_stop(scheme.train.stop)
+        rules = train.seed, train.evaluate, keep, stop, train.non_finite
         parts = [self.metric, self.sign, options.prunes, rules]
         parts += [subject.domains, _hash_listed_files(subject.domains, root)]
 
@@ -237,7 +241,7 @@ class Search(Standings):
         )
         self._stored_name = TrainingName(*chosen)
         self.directory = options.out / f"{scheme.name}-{self._stored_name.name}"
-        if began_in is None:  # A trial that is refused would count as failed for good.
+        if not is_earlier:  # A trial that is refused would count as failed for good.
             with source_map.locate_errors(), fail_together(options.peers):
                 check_hazards(session, note, is_new=True)
             check_new_table(session)

@@ -16,7 +16,6 @@ from diamond.compiler.step.stacker import StackedLeaf, Stacker, separate_leaves
 from diamond.dsl.vocabulary import Int8, Local, Lora, Tensor, Zero
 from diamond.runtime.core.tasks import built_in
 from diamond.runtime.core.tasks.task import make_task
-from diamond.runtime.core.training.saving import run_store
 from tests.helpers.shards import MODEL, Tokens, cut_scheme, tokens_at
 
 # From 11 blocks on, the order of the tree's keys is not that of the model.
@@ -140,10 +139,7 @@ def test_stacks_change_only_the_rounding(name, num_devices, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:D06[23]")
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_run_resumes_with_stacks_unless_it_began_without(
-    tmp_path, monkeypatch, is_old
-):
+def test_a_run_resumes_with_stacks(tmp_path, monkeypatch):
     made = []
 
     def make_stacker(*arguments):
@@ -158,11 +154,8 @@ def test_a_run_resumes_with_stacks_unless_it_began_without(
         return result.metrics["loss"], bool(made[-1].places)
 
     monkeypatch.setattr(executables, "make_stacker", make_stacker)
-    with monkeypatch.context() as patch:
-        if is_old:
-            patch.setattr(run_store, "MAY_STACK", "unknown")
-        run(1, "resumed")
+    run(1, "resumed")
     run(2, "resumed")
     loss, has_stacks = run(3, "resumed")
-    assert has_stacks != is_old
-    assert loss == pytest.approx(run(3, "whole")[0], rel=1e-5 if is_old else 0, abs=0)
+    assert has_stacks
+    assert loss == run(3, "whole")[0]

@@ -9,13 +9,14 @@ import pytest
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.actors.launch import launch_islands
-from diamond.runtime.assembly.loading import keep_former_defaults
+from diamond.runtime.assembly.loading import recall_run
 from diamond.runtime.assembly.network_trust import check_peers
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.console.progress import NoProgress
 from diamond.runtime.base.processes.peers import CoordinatedPeers
-from diamond.runtime.core.tasks.user_code.user_parts import NO_USER_PARTS
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.failures import SetupError
+from diamond.runtime.upgrade.runs import mark_inputs
 from tests.runtime.base.processes.stores import Texts, in_threads
 
 SITES = "model mlp { }\nmesh { site = 2 }\nreplicas over site { }\n"
@@ -77,8 +78,10 @@ def test_one_sites_own_policy_stops_all():
 @pytest.mark.parametrize(("number", "is_trusted"), [(7, True), (8, False)])
 def test_an_earlier_run_keeps_its_trust(tmp_path, number, is_trusted):
     def resume(scheme, peers):
-        _, marker = keep_former_defaults(scheme, NO_USER_PARTS, tmp_path, peers, print)
-        assert bool(marker) == is_trusted  # It outlasts the earlier checkpoints.
+        options = ReadOptions(tmp_path)
+        _, rules = recall_run(scheme, options, tmp_path, peers, has_own_model=False)
+        # This outlasts the earlier checkpoints.
+        assert bool(mark_inputs(rules)) == is_trusted
         check_peers(scheme, peers, (), tmp_path)
 
     (tmp_path / "inputs.json").write_text(json.dumps({"format": number}))

@@ -269,16 +269,22 @@ def test_text_of_a_tokenizer(tmp_path) -> None:
     assert settings == {"eos_token_id": coder.token_to_id("<end>")}
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_prompt_begins_as_the_documents_of_its_run(tmp_path, monkeypatch, is_old):
+@pytest.mark.parametrize(
+    ("began_in", "saved_in", "is_old"), [(5, 7, False), (4, 7, True), (4, 8, False)]
+)
+def test_a_prompt_begins_as_the_documents_of_its_run(
+    tmp_path, monkeypatch, began_in, saved_in, is_old
+):
     coder = tokenizers.Tokenizer(tokenizers.models.WordLevel({"<s>": 0, "a": 1}, "a"))
     coder.add_special_tokens(["<s>"])
     coder.post_processor = tokenizers.processors.TemplateProcessing(
         single="<s> $A", special_tokens=[("<s>", 0)]
     )
     tokenizer, prompts = _SubwordTokenizer(coder.to_str(), None), []
-    (tmp_path / "inputs.json").write_text('{"format": 4}' if is_old else "{}")
-    run = SimpleNamespace(directory=tmp_path)
+    (tmp_path / "inputs.json").write_text(f'{{"format": {began_in}}}')
+    (step := tmp_path / "checkpoints/step-00000001").mkdir(parents=True)
+    (step / "MANIFEST.json").write_text(f'{{"format": {saved_in}}}')
+    run = SimpleNamespace(directory=tmp_path, step=1)
     for name, function in {
         "_open_model": lambda *_: (run, Mock(), (tokenizer, [], {})),
         "sample_tokens": lambda _, ids, *__: prompts.append(ids) or [],

@@ -5,5 +5,4 @@ is stale. An *entry* is one thing in a cache, such as the copy of one table, and
 *sources* are the files that it was made from. `entries.py` finds or makes an entry, and
 `seals.py` notices damage to its files. `inventory.py` lists and deletes the entries of
 all caches, except those that a process has marked through `marks.py`.
-`former_copies.py` connects decoded images with those of earlier releases.
 """

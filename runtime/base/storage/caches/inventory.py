@@ -23,7 +23,7 @@ from diamond.runtime.base.system.notes import NoteFn, as_warning
 
 _KEY = "[0-9a-f]" * 16
 # These globs find each kind of entry in any place. The names that begin with a key are
-# those of releases up to 0.4.0, which nothing reads any more.
+# those of earlier releases, which nothing reads any more.
 DATA_KINDS = {
     "table": (f"table-{_KEY}-{_KEY}", _KEY, f"{_KEY}.versions"),
     "images": (f"images-{_KEY}-{_KEY}", f"{_KEY}.npy"),

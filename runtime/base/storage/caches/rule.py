@@ -107,7 +107,7 @@ def read_origin(path: Path) -> tuple[str, list[Path], bool]:
     """
     content, names, stamps = read_sealed_json(path)
     sources = [path.parent / name for name in names]
-    # The origins that release 0.4.0 gave its tokens have only a stamp's first fields.
+    # An origin that an earlier release stored may have only a stamp's first fields.
     is_current = all(
         source.exists() and [*stamp_file(source)[: len(stamp)]] == stamp
         for source, stamp in zip(sources, stamps, strict=True)
@@ -163,7 +163,7 @@ def make_entry(root: Path, choices: list[Path], sources: Collection[Path]) -> Pa
         entry.mkdir(mode=0o700, exist_ok=True)
         files.check_directory(entry)
         with contextlib.suppress(OSError):  # Some file systems have no modes.
-            entry.chmod(0o700)  # Release 0.4.0 may have left `tokens/` open.
+            entry.chmod(0o700)  # A folder that was there may be open to others.
     _make_writable(entry)
     restrict_access(entry, sources)
     return entry

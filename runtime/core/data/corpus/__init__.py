@@ -15,6 +15,4 @@ Start with `open.py`, which goes through these steps:
    mixes the streams of `stream.py`. `places.py` has them go on from a checkpoint.
 
 Tokens in a bucket are opened by `remote_shards.py`, and fetched by `read_ahead.py`.
-
-`old_runs.py` has what differs for a run that an earlier release began.
 """

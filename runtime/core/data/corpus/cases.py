@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.dsl.vocabulary.data import Text, get_max_lost
 from diamond.runtime.base.system.notes import as_warning
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.corpus import store
 from diamond.runtime.core.data.corpus.markup import MARKUP_PROBLEMS
 from diamond.runtime.core.data.options import ReadOptions
@@ -57,11 +56,8 @@ def report_cases(
         return True
     num_split, path, place = case
     fact = f"`{config.separator}` occurs inside {path}{place and ', '}{place}"
-    if options.rules.reads_raw_text:
-        old_formats.warn(log, f"attention is cut where the separator {fact}")
-        return True
     few = sum(share * cases.get(kind, (0,))[0] for kind, share in MENTIONS.items())
-    if num_split <= few and not options.rules.omits_first_tokens:
+    if num_split <= few:
         count = format_count(num_split, "document")
         log(as_warning(f"the separator {fact}, and cuts attention within {count}"))
         return True

@@ -1,20 +1,21 @@
 """Defines the dataset of a corpus, whose examples are windows of consecutive tokens.
 
 Each source is one long sequence of tokens, and nothing is cut in advance. For a step,
-an `Order` names a source and a start for each row, and only those windows are read.
+a `Mixture` names a source and a start for each row, and only those windows are read.
 The held-out windows are spread evenly over their texts, and are the same every time.
 """
 
 import dataclasses
 import functools
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Any
 
 import jax
 import numpy as np
 from numpy.typing import NDArray
 
 from diamond.runtime.core.data.array_dataset import ArrayDataset
+from diamond.runtime.core.data.corpus.order import Mixture
 from diamond.runtime.core.data.corpus.read_ahead import ReadAhead, read_windows
 from diamond.runtime.core.data.corpus.sequence import TokenSequence, join_sequences
 from diamond.runtime.core.data.dataset import (
@@ -27,20 +28,6 @@ from diamond.runtime.core.data.sampling import Integers
 
 # This many evaluation windows suffice to estimate a loss to about 1%.
 MAX_HELD_OUT_WINDOWS = 512
-
-
-class Order(Protocol):
-    """Decides which windows a step reads. `order.py` has the one for new runs."""
-
-    @property
-    def num_windows(self) -> list[int]:
-        """The number of windows in an epoch of each source."""
-
-    def count_rows(self, num_steps: int) -> list[int]:
-        """Returns how many rows each source gives to the first `num_steps` steps."""
-
-    def find_windows(self, step: int) -> tuple[Integers, Integers]:
-        """Returns the source's index and the window's start for each row of a step."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False)
@@ -62,7 +49,7 @@ class TextDataset:
 
     sources: Mapping[str, TokenSequence]
     held_out_texts: Mapping[str, TokenSequence]
-    order: Order
+    order: Mixture
     context: int
     batch_size: int
     seed: int

@@ -3,6 +3,7 @@
 import functools
 import os
 import sysconfig
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
@@ -12,6 +13,7 @@ from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.caches.entries import load_entry
 from diamond.runtime.base.storage.caches.rule import CACHE_DIR, WRITE_HINT
 from diamond.runtime.base.storage.caches.seals import make_cache_key
+from diamond.runtime.core.data.corpus.documents import Passage, cut_passages
 from diamond.runtime.failures import DataError, as_data_error
 
 # The default corpus has this many bytes, few enough to load without noticeable delay.
@@ -54,6 +56,13 @@ def save_standard_library(root: Path) -> Path:
 
     with as_data_error("the default text cannot be cached", hint=WRITE_HINT):
         return load_entry(root, "text", make_cache_key(text), {}, read, write)
+
+
+def read_passages(path: Path) -> Iterator[Passage]:
+    """Yields that file's text, which is cut off and so may end amid a character."""
+    with as_data_error("the default text cannot be read"), path.open("rb") as file:
+        yield from map(Passage, cut_passages(file))
+    yield Passage(b"", is_last=True)
 
 
 def name_standard_library(root: Path) -> Path:

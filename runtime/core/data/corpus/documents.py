@@ -8,7 +8,7 @@ import contextlib
 import io
 import itertools
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -154,15 +154,12 @@ def _get_text(record: object, field: str) -> bytes | list[int]:
         raise ValueError("it is not UTF-8, or has half of a surrogate pair") from None
 
 
-def read_plain(
-    path: Path, *, needs_utf8: bool, cut: Callable[[io.BufferedIOBase], Iterator[bytes]]
-) -> Iterator[Passage]:
+def read_plain(path: Path, *, needs_utf8: bool) -> Iterator[Passage]:
     """Yields the passages of a file that is one document.
 
     Args:
         path: The file.
         needs_utf8: Whether to reject other bytes. Otherwise they are kept and noted.
-        cut: Cuts a stream into passages, as `cut_passages` does.
 
     Raises:
         DataError: If the file is unreadable, or is no text.
@@ -179,7 +176,7 @@ def read_plain(
     if b"\0" in head:
         problem = " has NUL bytes, so it is binary or UTF-16, not UTF-8 text"
     with open_stream(path) as stream:
-        for text in cut(stream):
+        for text in cut_passages(stream):
             try:
                 text.decode()
             except UnicodeDecodeError as error:

@@ -136,13 +136,14 @@ class TextEncoder:
         vocabulary: Vocabulary,
         read: Callable[[Path], Iterator[Passage]],
         how: str,
-        is_old: bool = True,
+        *,
+        begins_documents: bool = True,
         splits: bool = False,
         has_blank_lines: bool = False,
     ) -> None:
         """Takes the function that reads a file, and a text `how` that identifies it.
 
-        Unless `is_old`, each document begins with the tokenizer's first tokens. With
+        With `begins_documents`, each begins with the tokenizer's first tokens. With
         `splits`, each separator in a text begins a document too. `has_blank_lines`
         says that `read` ends each record with one.
         """
@@ -150,7 +151,7 @@ class TextEncoder:
         self.key = f"text {FORMAT} {vocabulary.digest} {vocabulary.separator} {how}"
         dtype = "<u2" if vocabulary.size <= 2**16 else "<u4"
         self.dtype = np.dtype("u1" if vocabulary.tokenizer is None else dtype)
-        tokenizer = None if is_old else vocabulary.tokenizer
+        tokenizer = vocabulary.tokenizer if begins_documents else None
         first = find_first_tokens(tokenizer) if tokenizer else []
         # A separator that is also the first token stands before each document already.
         self._first = [] if first == [vocabulary.separator] else first
@@ -164,7 +165,7 @@ class TextEncoder:
         }
         if has_blank_lines:
             self.settings[BETWEEN] = "blank_line"
-        self.key += "" if is_old and not has_blank_lines else repr(self.settings)
+        self.key += repr(self.settings)
 
     def encode_files(self, paths: Sequence[Path], skip: int) -> Generator[Encoded]:
         """Yields the files' batches, except for the first `skip`."""

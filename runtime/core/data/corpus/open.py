@@ -7,8 +7,7 @@ follow from the short record that the store keeps of each shard.
 
 The shards of a source are then joined into one sequence, from which a held-out fraction
 is cut unless the scheme names held-out files. The sources' sizes and weights give the
-order of the windows. A run that an earlier release began keeps that release's tokens,
-order and fingerprint, which `options.rules` selects.
+order of the windows.
 """
 
 import hashlib
@@ -22,16 +21,20 @@ import numpy as np
 from diamond.dsl.vocabulary.data import Text, find_unweighted_step
 from diamond.dsl.vocabulary.phases import DataLength, Epochs, Percent, Scheduled
 from diamond.runtime.base.system.notes import as_warning
-from diamond.runtime.core.data import old_formats
-from diamond.runtime.core.data.corpus import old_runs, remote_shards, store, store_index
+from diamond.runtime.core.data.corpus import remote_shards, store, store_index
 from diamond.runtime.core.data.corpus.cases import report_cases
-from diamond.runtime.core.data.corpus.dataset import Order, TextDataset
+from diamond.runtime.core.data.corpus.dataset import TextDataset
 from diamond.runtime.core.data.corpus.default_text import (
     name_standard_library,
+    read_passages,
     read_standard_library,
     save_standard_library,
 )
-from diamond.runtime.core.data.corpus.encoder import Vocabulary, read_vocabulary
+from diamond.runtime.core.data.corpus.encoder import (
+    TextEncoder,
+    Vocabulary,
+    read_vocabulary,
+)
 from diamond.runtime.core.data.corpus.first_start import warn_of_long_start
 from diamond.runtime.core.data.corpus.held_out import check_length
 from diamond.runtime.core.data.corpus.markup import check_markup
@@ -99,7 +102,6 @@ def open_text(config: Text, options: ReadOptions, context: int) -> TextDataset:
         >>> batch["x"].shape, (batch["x"][:, 1:] == batch["y"][:, :-1]).all().item()
         ((2, 16), True)
     """
-    options = replace(options, rules=options.rules.narrow(config))
     vocabulary = read_vocabulary(options.root, config.tokenizer, config.separator)
     places = SourcePlaces(config, options, context)
     sources, held_out = _open_corpora(config, vocabulary, options, places)
@@ -124,17 +126,12 @@ def open_text(config: Text, options: ReadOptions, context: int) -> TextDataset:
         train[name], rest = places.split(name, corpus.shards, fraction)
         texts |= {name: rest} if fraction else {}
     weights = _convert_weights(config, train, context, options)
-    fingerprint = _make_fingerprint(corpora, config, vocabulary, saved, options)
+    fingerprint = _make_fingerprint(corpora, saved, options.root)
     digests = {**fingerprint.digests, **_describe_shares(config, weights)}
-    order: Order = places.make_order([*weights.values()])
-    if options.rules.draws_windows:
-        options.log(old_runs.NOTE)
-        size = len(train[""])
-        order = old_runs.RandomWindows(size, context, config.batch, options.seed)
     return TextDataset(
         train,
         texts,
-        order,
+        places.make_order([*weights.values()]),
         context,
         batch_size=config.batch,
         seed=options.seed,
@@ -170,8 +167,7 @@ def _open_default(vocabulary: Vocabulary, options: ReadOptions) -> _Corpus:
         text = read_standard_library()
         record = store.Record([], [[*summarize(text), 0]])
         return _Corpus([store.Shard([], TokenSequence([text]), record)])
-    # The text is cut off at a fixed size, so its end need not be valid UTF-8.
-    encoder = old_runs.make_encoder(vocabulary, is_raw=True)
+    encoder = TextEncoder(vocabulary, read_passages, "default", begins_documents=False)
     path = save_standard_library(options.root)
     shards = store.load_shards([path], encoder, options.root, options.log)
     return _Corpus(shards, alias=name_standard_library(options.root))
@@ -186,11 +182,7 @@ def _open_files(
 ) -> _Corpus:
     """Opens files of text or of tokens, or stores. Records have text in `field`."""
     root, log = options.root, options.log
-    if options.rules.draws_windows:
-        encoder = old_runs.make_encoder(vocabulary, options.rules.reads_raw_text)
-        return _Corpus(store.load_shards(paths, encoder, root, log))
-
-    encoder = make_encoder(vocabulary, config, field, options.rules.omits_first_tokens)
+    encoder = make_encoder(vocabulary, config, field)
     if stores := [path for path in paths if path.suffix == store_index.SUFFIX]:
         if stores != paths:
             fact = f"`files` matches other files besides the store {stores[0]}"
@@ -207,10 +199,6 @@ def _open_files(
     def announce(sizes: Mapping[Path, int]) -> None:
         warn_of_long_start(sizes, vocabulary.tokenizer is not None, log)
 
-    # Megatron's index is read together with its `.bin` file, and is no document.
-    # Only a run that `misreads_tools` still has such side files among its paths.
-    indices = {path.with_suffix(".idx") for path in paths if path.suffix == ".bin"}
-    paths = [path for path in paths if path not in indices]
     if spans := remote_shards.find_remote_tokens(paths, options.remote):
         has_tokenizer = vocabulary.tokenizer is not None
         shards = remote_shards.describe_shards(spans, options, has_tokenizer)
@@ -325,35 +313,18 @@ def _describe_shares(config: Text, weights: Mapping[str, Weight]) -> dict[str, s
 
 
 def _make_fingerprint(
-    corpora: Sequence[_Corpus],
-    config: Text,
-    vocabulary: Vocabulary,
-    saved: Mapping[str, object],
-    options: ReadOptions,
+    corpora: Sequence[_Corpus], saved: Mapping[str, object], root: Path
 ) -> Fingerprint:
     """Identifies a corpus by its tokens, so that files may be renamed or converted."""
-    if options.rules.draws_windows:
-        is_raw, [corpus] = options.rules.reads_raw_text, corpora
-        is_default = config.files is None
-        digest = old_runs.compute_digest(
-            corpus.paths, corpus.tokens, vocabulary, is_raw or is_default
-        )
-        marker = (
-            old_formats.FORMAT_1_MARKER
-            if is_raw and not is_default
-            else old_formats.FORMAT_3_MARKER
-        )
-        saved = {**saved, **marker}
-    else:
-        summaries = [
-            join_summaries(shard.record.summary for shard in corpus.shards)[:2]
-            for corpus in corpora
-        ]
-        digest = hashlib.sha256(repr(summaries).encode()).hexdigest()
+    summaries = [
+        join_summaries(shard.record.summary for shard in corpus.shards)[:2]
+        for corpus in corpora
+    ]
+    digest = hashlib.sha256(repr(summaries).encode()).hexdigest()
     checksums = {}
     if sum(len(corpus.paths) for corpus in corpora) <= MAX_LISTED_FILES:
         checksums = {
-            make_digest_key(corpus.alias or path, options.root): each[:8]
+            make_digest_key(corpus.alias or path, root): each[:8]
             for corpus in corpora
             for shard in corpus.shards
             for path, each in zip(shard.paths, shard.record.digests, strict=True)

@@ -43,7 +43,7 @@ class HeldOutSplit(NamedTuple):
     num_tokens: int
     context: int
     fraction: float
-    is_unbounded: bool
+    is_unbounded: bool = False
 
     def apply(
         self, text: sequence.TokenSequence
@@ -177,12 +177,7 @@ class SourcePlaces:
                 options.log(_NEW.format(label))
                 streams = []
         if not is_kept:
-            split = HeldOutSplit(
-                num_tokens=len(text),
-                context=context,
-                fraction=fraction,
-                is_unbounded=options.rules.draws_windows,
-            )
+            split = HeldOutSplit(len(text), context, fraction)
             train, rest = split.apply(text)
 
         unread = StreamPlace(num_tokens=len(train), context=context, seed=options.seed)
@@ -228,10 +223,9 @@ class SourcePlaces:
         return {name: place.to_json() for name, place in places.items()}
 
     def _open_stream(self, place: SourcePlace) -> Stream:
-        has_blocks = not self._options.rules.shuffles_windows
         former: tuple[Stream, int] | None = None
         for size, context, seed, num_read in place.streams:
-            stream = Stream(place.name, size, context, seed, has_blocks)
+            stream = Stream(place.name, size, context, seed)
             if former:
                 stream.follow(*former)
             former = stream, num_read

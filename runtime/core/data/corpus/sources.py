@@ -7,7 +7,7 @@ from pathlib import Path
 
 from diamond.dsl.vocabulary.data import Text, TextSource
 from diamond.runtime.base.system.notes import as_warning
-from diamond.runtime.core.data.corpus import documents, old_runs, token_files
+from diamond.runtime.core.data.corpus import documents, token_files
 from diamond.runtime.core.data.corpus.encoder import TextEncoder, Vocabulary, cut_record
 from diamond.runtime.core.data.corpus.sequence import TokenSequence, TokenSpan
 from diamond.runtime.core.data.options import ReadOptions
@@ -30,11 +30,7 @@ def find_corpora(config: Text, options: ReadOptions) -> tuple[Files, Files]:
             return {
                 x.name: (find(x.files)[""][0], x.field or config.field) for x in terms
             }
-        if options.rules.reads_raw_text:
-            return {"": (old_runs.find_raw_files(root, terms, options.log), None)}
-        paths = find_files(root, terms, skips_hidden=True)
-        if not options.rules.misreads_tools:
-            paths = drop_side_files(paths)
+        paths = drop_side_files(find_files(root, terms, skips_hidden=True))
         return {"": (paths, config.field)}
 
     # All patterns are checked before any file is tokenized, which may take hours.
@@ -56,8 +52,7 @@ def find_input(
     path: Path, vocabulary: Vocabulary, options: ReadOptions
 ) -> Path | TokenSpan:
     """Returns a local file's tokens, or its path if it must go through the encoder."""
-    is_old = options.rules.misreads_tools
-    if (span := token_files.find_tokens(path, is_old=is_old)) is None:
+    if (span := token_files.find_tokens(path)) is None:
         return path
     end = TokenSequence([span[max(span.size - MAX_FINAL_ZEROS, 0) :]]).to_array()
     if len(end) == MAX_FINAL_ZEROS and not end.any():
@@ -67,7 +62,7 @@ def find_input(
         )
         options.log(warning)
     has_separator = None not in (vocabulary.tokenizer, vocabulary.separator)
-    if has_separator and token_files.has_index(path) and not is_old:
+    if has_separator and token_files.has_index(path):
         first = itertools.islice(token_files.read_indexed(span), NUM_PROBED_DOCUMENTS)
         lists = [document.tokens or [] for document in first if document.is_last]
         # Documents that all end alike have an end token, even if the user names
@@ -79,9 +74,9 @@ def find_input(
 
 
 def make_encoder(
-    vocabulary: Vocabulary, config: Text, field: str | None, is_old: bool = False
+    vocabulary: Vocabulary, config: Text, field: str | None
 ) -> TextEncoder:
-    """Returns the encoder of one source. `is_old` is the rule `omits_first_tokens`."""
+    """Returns the encoder of one source."""
     drops = config.invalid == "drop"
     has_blank_lines = vocabulary.separator is None and config.between != "nothing"
 
@@ -93,15 +88,17 @@ def make_encoder(
                 path, field or documents.DEFAULT_FIELD, drops
             )
             whole = map(_add_blank_line, whole) if has_blank_lines else whole
-            return whole if is_old else (part for x in whole for part in cut_record(x))
+            return (part for x in whole for part in cut_record(x))
         needs_utf8 = vocabulary.tokenizer is not None
-        return documents.read_plain(
-            path, needs_utf8=needs_utf8, cut=documents.cut_passages
-        )
+        return documents.read_plain(path, needs_utf8=needs_utf8)
 
     how = repr((field, drops))
     return TextEncoder(
-        vocabulary, read, how, is_old, config.split_files, has_blank_lines
+        vocabulary,
+        read,
+        how,
+        splits=config.split_files,
+        has_blank_lines=has_blank_lines,
     )
 
 

@@ -52,8 +52,7 @@ class _Windows(NamedTuple):
 class Stream:
     """The windows of a text of `size` tokens, each once in every epoch.
 
-    The name gives a source its own random numbers, whichever others there are. Without
-    `has_blocks`, a text of any size is shuffled window by window.
+    The name gives a source its own random numbers, whichever others there are.
 
     Example:
         >>> old, new = Stream("web", 17, 4, seed=0), Stream("web", 25, 4, seed=0)
@@ -62,13 +61,11 @@ class Stream:
         [0, 4, 8, 12, 16, 20]
     """
 
-    def __init__(
-        self, name: str, size: int, context: int, seed: int, has_blocks: bool = True
-    ) -> None:
+    def __init__(self, name: str, size: int, context: int, seed: int) -> None:
         self._size, self._context, self._seed = size, context, seed
         self._key = zlib.crc32(name.encode())
         self.num_windows = count_windows(size, context)
-        self.has_blocks = has_blocks and size > MAX_SMALL_TOKENS
+        self.has_blocks = size > MAX_SMALL_TOKENS
         self._lanes = LANES if self.has_blocks else LANES[:1]
         self._first_epoch, self._first = 0, self._list_epoch(0)
         self._find_page = functools.lru_cache(4)(self._compute_page)

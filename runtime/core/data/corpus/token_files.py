@@ -64,21 +64,17 @@ def read_local(path: Path, offset: int, count: int) -> tuple[bytes, int]:
         return os.pread(file.fileno(), count, offset), os.fstat(file.fileno()).st_size
 
 
-def find_tokens(
-    path: Path, read: Read = read_local, *, is_old: bool = False
-) -> TokenSpan | None:
+def find_tokens(path: Path, read: Read = read_local) -> TokenSpan | None:
     """Returns the tokens in a file, or None if it is no file of tokens.
 
     Args:
         path: The file.
         read: Reads parts of it and of its index.
-        is_old: Whether the run is of a format that knows neither datatrove's files
-            nor tokens of 8 bits without an index.
 
     Raises:
         DataError: If the file is cut short, or its header or index is damaged.
     """
-    if path.suffix not in SUFFIXES or (is_old and path.suffix == ".ds"):
+    if path.suffix not in SUFFIXES:
         return None
     head, num_bytes = read(path, 0, HEAD_BYTES)
     index, metadata = path.with_suffix(".idx"), path.with_suffix(".ds.metadata")
@@ -94,7 +90,7 @@ def find_tokens(
         dtype, offset, size = _read_metadata(metadata, num_bytes, read)
     elif is_other:
         return None
-    elif not is_old and _has_narrow_tokens(head):
+    elif _has_narrow_tokens(head):
         dtype, offset, size = np.dtype("u1"), 0, num_bytes
     else:
         dtype, offset, size = _read_header(path, head, num_bytes, read)

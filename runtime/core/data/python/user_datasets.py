@@ -14,7 +14,6 @@ import numpy as np
 from diamond.compiler.plan.cohort import COHORT
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.runtime.base.console.hazards import as_hazard
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.array_dataset import (
     ArrayDataset,
     cast_array,
@@ -28,7 +27,7 @@ from diamond.runtime.core.data.dataset import (
     LogFn,
     no_log,
 )
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.failures import SetupError
 
@@ -182,18 +181,9 @@ def flatten_dataset(
                 "or set `precision = fp64`"
             )
             log(as_hazard("rounded_numbers", message))
-    if rules.widens_integers:
-        # The first release widened the types of all data but the batches of a function.
-        if data.num_examples is not None:
-            wide = {name: get_32_bit_type(dtype) for name, dtype in dtypes.items()}
-            for name in dtypes:
-                if dtypes[name].itemsize < wide[name].itemsize:
-                    fault = f"`{name}` is {wide[name]}, not {dtypes[name]}"
-                    old_formats.warn(log, fault)
-            dtypes = wide
-        marker = old_formats.FORMAT_1_MARKER
-        marked = dataclasses.replace(data.fingerprint, preprocessing=marker)
-        flat = dataclasses.replace(flat, fingerprint=marked)
+    # The batches of a function have always kept their types.
+    if rules.widens_integers and data.num_examples is not None:
+        dtypes = {name: get_32_bit_type(dtype) for name, dtype in dtypes.items()}
     if isinstance(flat, SiteDataset):
         sites: Mapping[int, Any] = flat.datasets
         sites = {i: dataclasses.replace(x, dtypes=dtypes) for i, x in sites.items()}

@@ -29,7 +29,6 @@ from diamond.dsl.vocabulary.losses import (
 )
 from diamond.dsl.vocabulary.partition import Files
 from diamond.dsl.vocabulary.plugins import PluginLoss
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.array_dataset import (
     ArrayDataset,
     explain_lone_class,
@@ -40,7 +39,6 @@ from diamond.runtime.core.data.dataset import Fingerprint, LogFn
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.paths import (
     MAX_EAGER_BYTES,
-    compute_legacy_digest,
     find_file,
     make_digest_key,
 )
@@ -148,10 +146,7 @@ def open_arrays(config: Arrays, options: ReadOptions) -> ArrayDataset:
         dtypes = {key: x.dtype for key, x in arrays.items() if x.dtype == np.float64}
     # Booleans keep their type, since a model's `~x` means something else for an
     # integer: `~1` is not 0.
-    if inputs.rows.dtype == bool and options.rules.widens_integers:
-        old_formats.warn(log, f"the booleans of {inputs.name} are integers")
-        fingerprint = replace(fingerprint, preprocessing=old_formats.FORMAT_1_MARKER)
-    elif inputs.rows.dtype == bool:
+    if inputs.rows.dtype == bool and not options.rules.widens_integers:
         dtypes["x"] = np.dtype(bool)
         fingerprint = replace(fingerprint, preprocessing={BOOLEAN_INPUTS: True})
     num_classes = _count_classes(
@@ -223,10 +218,7 @@ def _make_fingerprint(array_per_file: list[NamedArray], root: Path) -> Fingerpri
             files[key] = array.rows.file
             for start, checksum in array.rows.file.probe().items():
                 checksums[f"{key} from byte {start:,} on"] = f"{checksum:08x}"
-    paths = [array.path for array in array_per_file]
-    return Fingerprint(
-        digests, checksums, files, lambda: compute_legacy_digest(paths, root)
-    )
+    return Fingerprint(digests, checksums, files)
 
 
 def _check_arrays(file: str, inputs: NamedArray, targets: NamedArray) -> None:

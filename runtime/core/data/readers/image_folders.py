@@ -9,11 +9,11 @@ from PIL import Image
 
 from diamond.dsl.diagnostics.wording import format_count
 from diamond.runtime.base.console.hazards import as_hazard
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.dataset import LogFn, fold_name, no_log
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.paths import find_files, is_hidden
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.failures import DataError
+from diamond.runtime.upgrade import raw_images
 
 # Pillow can write or identify these formats, but cannot decode them.
 UNREADABLE_FORMATS = ("BUFR", "GRIB", "HDF5", "MPEG", "PALM", "PDF")
@@ -65,12 +65,8 @@ def list_images(
     parts = [path.relative_to(directory).parts for path in paths]
     classes = [part[0] for part in parts]
     names = sorted(set(classes))
-    try:
+    if not rules.reads_raw_images:
         _refuse_splits(name, names, is_nested=all(len(part) > 2 for part in parts))
-    except DataError:
-        if not rules.reads_raw_images:
-            raise
-        old_formats.warn(log, f"the splits in `{name}` count as classes")
     if len(names) == 1:
         log(
             f"all images of `{name}` have one class, `{names[0]}`: each of its "
@@ -88,7 +84,7 @@ def list_images(
 
 
 def _select_visible(paths: Sequence[Path], directory: Path, rules: Rules) -> list[Path]:
-    hides = old_formats.is_hidden if rules.reads_raw_images else is_hidden
+    hides = raw_images.is_hidden if rules.reads_raw_images else is_hidden
     return [p for p in paths if not any(map(hides, p.relative_to(directory).parts))]
 
 

@@ -26,9 +26,7 @@ from diamond.dsl.vocabulary.partition import Files
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.caches import rule, seals
 from diamond.runtime.base.storage.caches.entries import load_entry
-from diamond.runtime.base.storage.caches.former_copies import inherit_time
 from diamond.runtime.base.system.notes import FIRST_RUN
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.array_dataset import ArrayDataset, explain_lone_class
 from diamond.runtime.core.data.blocks import BlockRows
 from diamond.runtime.core.data.dataset import (
@@ -54,6 +52,8 @@ from diamond.runtime.core.data.readers.pixels import (
 )
 from diamond.runtime.core.data.sampling import Integers, draw_bits, split_held_out
 from diamond.runtime.failures import DataError, as_data_error
+from diamond.runtime.upgrade import raw_images
+from diamond.runtime.upgrade.image_copies import find_former_copy, inherit_time
 
 # This number is part of the cache's key, and must be raised whenever `decode_image`
 # changes its pixels.
@@ -141,7 +141,6 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
         log(f"all images of the class `{class_names[untrained[0]]}` are held out")
     dtype = _probe_images(paths, framing, options)
     pixels = _decode_cached(config, paths, framing, dtype, options)
-    marker = old_formats.FORMAT_1_MARKER if rules.reads_raw_images else {}
     file_names = [path.name for path in paths]
     digest = hashlib.sha256("\0".join(class_of_image + file_names).encode())
     lazy_files = {}
@@ -166,7 +165,7 @@ def open_images(config: Images, options: ReadOptions) -> ImageDataset:
         Fingerprint(
             {CONTENTS_KEY: digest.hexdigest()},
             files=lazy_files,
-            preprocessing={"classes": class_names.tolist(), **marker},
+            preprocessing={"classes": class_names.tolist()},
         ),
         lone_class=lone_class,
         augment=config.augment,
@@ -205,8 +204,7 @@ def _probe_images(
     new_height, new_width = framing.size
     deep, notices = [], []
     sample = paths[:: len(paths) // MAX_PROBES + 1]
-    if is_raw := options.rules.reads_raw_images:
-        old_formats.warn_of_pixels(sample, options.log)
+    is_raw = options.rules.reads_raw_images
     for path in sample:
         try:
             with Image.open(path) as image:
@@ -241,7 +239,8 @@ def _decode_cached(
     options: ReadOptions,
 ) -> Pixels | BlockRows:
     """Decodes uncached images and returns all, `[images, height, width, channels]`."""
-    version = 1 if options.rules.reads_raw_images else DECODER_VERSION
+    is_raw = options.rules.reads_raw_images
+    version = raw_images.DECODER_VERSION if is_raw else DECODER_VERSION
     held_out = config.held_out if isinstance(config.held_out, str) else None
     purpose = version, framing, config.files, held_out
 
@@ -265,8 +264,7 @@ def _decode_cached(
             files.sync(descriptor)
         # This comes before the seal, so that a start that is killed here repeats it.
         if path.stat().st_size > MAX_EAGER_BYTES:
-            former = _name_former_copy(version, framing, stamps)
-            inherit_time(path, options.root / rule.CACHE_DIR / former)
+            inherit_time(path, find_former_copy(options.root, version, framing, stamps))
         seals.seal_file(path)
 
     with as_data_error("the images cannot be read"):
@@ -281,15 +279,6 @@ def _decode_cached(
     # The memory map is not kept: truncating a mapped file would kill the process.
     is_large = array.nbytes > MAX_EAGER_BYTES
     return BlockRows(path, array, paths) if is_large else np.array(array)
-
-
-def _name_former_copy(
-    version: int, framing: Framing, stamps: dict[Path, rule.Stamp]
-) -> str:
-    """Returns the name under which release 0.4.0 has cached these images."""
-    sources = [(str(path), x.size, x.mtime_ns) for path, x in stamps.items()]
-    form = framing.size if framing == Framing(framing.size) else framing
-    return f"{seals.make_cache_key(repr((version, form, sources)).encode())}.npy"
 
 
 def _append_missing_images(
@@ -315,7 +304,7 @@ def _append_missing_images(
     if num_written < len(paths):
         options.log(f"decoding {len(paths) - num_written:,} images {FIRST_RUN}")
     is_raw = options.rules.reads_raw_images
-    decode = old_formats.decode_image if is_raw else decode_image
+    decode = raw_images.decode_image if is_raw else decode_image
     with ThreadPoolExecutor() as pool:
         for start in range(num_written, len(paths), DECODE_BATCH_SIZE):
             batch = paths[start : start + DECODE_BATCH_SIZE]

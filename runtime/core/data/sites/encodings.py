@@ -149,7 +149,7 @@ def _adopt_encoding(
     key = f"{CONTENTS_KEY} of site {site}"
     digests = {key: _digest([old.digests, names])}
     files = {f"{name} of site {site}": file for name, file in old.files.items()}
-    return replace(data, fingerprint=Fingerprint(digests, {}, files, None, saved))
+    return replace(data, fingerprint=Fingerprint(digests, {}, files, saved))
 
 
 def _digest(value: object) -> str:

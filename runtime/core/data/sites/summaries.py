@@ -328,6 +328,6 @@ def _combine_sites(
     files = merge_dicts(fingerprint.files for fingerprint in fingerprints)
     preprocessing = fingerprints[0].preprocessing
     flow = combine_flows(summaries)
-    fingerprint = Fingerprint(digests, checksums, files, None, preprocessing, flow)
+    fingerprint = Fingerprint(digests, checksums, files, preprocessing, flow)
     fingerprint = dataclasses.replace(fingerprint, doubts=combine_doubts(summaries))
     return SiteDataset(datasets, tuple(counts), num_classes, fingerprint)

@@ -13,12 +13,13 @@ from diamond.compiler.program.program import Program
 from diamond.compiler.step.model_variables import get_variables_init
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary import ParameterServer, Pipeline
-from diamond.runtime.core.checkpoints import leaves, mismatches, muon_moments
+from diamond.runtime.core.checkpoints import leaves, mismatches
 from diamond.runtime.core.checkpoints.mismatches import Records
 from diamond.runtime.core.training.saving.restore import ReplicaPlace, find_restarted
 from diamond.runtime.core.training.saving.start import Start
 from diamond.runtime.core.training.session import Session
 from diamond.runtime.failures import wrap_value_errors
+from diamond.runtime.upgrade import muon_moments
 
 
 def trace_trained(task: Task) -> dict[str, Any]:

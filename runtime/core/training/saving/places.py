@@ -67,7 +67,7 @@ def read_place(
 
 def _parse_place(meta: Meta, step: int, run_dir: Path) -> Place:
     next_batch = SkippedBatches.from_meta(meta).batch_index(step)
-    # Up to format 4, a run read as if its batches had always had their latest size.
+    # Without a place, a run has read as if its batches always had their latest size.
     if PLACE not in meta:
         sizes = [measure_batch(read_saved_scheme(meta, run_dir))]
         return Place(sizes, {}, next_batch, step)

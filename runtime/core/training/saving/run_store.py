@@ -19,6 +19,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from diamond.compiler.parallelism.padding import NO_PADDING, Padding, find_padding
@@ -29,7 +30,7 @@ from diamond.runtime.base.processes.finite_check import FiniteCheck
 from diamond.runtime.base.processes.frozen_check import check_frozen, record_checksums
 from diamond.runtime.base.processes.peer_failure import as_peer_failure
 from diamond.runtime.base.processes.peers import ALONE, Peers, fail_together
-from diamond.runtime.base.storage.run_layout import MAY_STACK, PADDED, RunDirectory
+from diamond.runtime.base.storage.run_layout import PADDED, RunDirectory
 from diamond.runtime.base.system.background import run_in_background
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.checkpoints import (
@@ -53,6 +54,7 @@ from diamond.runtime.core.training.saving.places import (
 )
 from diamond.runtime.core.training.skipped_batches import NonFiniteError
 from diamond.runtime.failures import Failure, PeerLostError
+from diamond.runtime.upgrade.metadata import adopt_digests
 
 # Importing `Session` at run time would load the code of all models, which the training
 # loop does not need.
@@ -83,6 +85,7 @@ class RunStore:
         model_files: The files of an imported model, which are saved with `inputs`.
         place: The place at which the data was opened, if checkpoints are to record it.
         padding: How the states pad their parameters. Checkpoints have the true shapes.
+        root: The folder of the data.
         checkpoints: The underlying files. Call `wait` before reading them.
         latest_step: Step of the newest checkpoint, or None if there is none. It is on
             disk once `wait` has returned.
@@ -100,6 +103,7 @@ class RunStore:
     model_files: Mapping[str, bytes] = field(default_factory=dict)
     place: Place | None = None
     padding: Padding = NO_PADDING
+    root: Path = Path()
 
     def __post_init__(self) -> None:
         # The thread that writes a checkpoint talks to the other processes while the
@@ -132,10 +136,11 @@ class RunStore:
         """Returns a step's metadata, if any, in the form to compare with `meta`."""
         if step is None:
             return {}
-        saved = self.checkpoints.metadata(step)
-        saved = compatibility.migrate_digests(saved, self.fingerprint)
+        found = manifest.read_manifest(self.checkpoints.path(step))
+        saved, records = self.checkpoints.metadata(step), found.leaves
+        saved = compatibility.match_digests(saved, self.fingerprint)
+        saved = adopt_digests(saved, found.format, self.meta, self.inputs, self.root)
         # The only other variables of a pipeline are random keys, which are integers.
-        records = manifest.read_manifest(self.checkpoints.path(step)).leaves
         if any(x.name.startswith("variables/") and "float" in x.dtype for x in records):
             saved = saved | {compatibility.HAS_STATISTICS: True}
         return saved
@@ -288,8 +293,6 @@ def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
         meta[PACKINGS] = {path: [*packing] for path, packing in packings.items()}
     if list_padding_axes(session.scheme) and not session.task.is_unpadded:
         meta[PADDED] = True
-    if task.block_use.is_deep and not task.is_unstacked:
-        meta[MAY_STACK] = True
     if session.code_digests:
         meta[identity.CODE] = session.code_digests
     return meta
@@ -326,4 +329,5 @@ def open_store(
         model_files=session.model_files,
         place=session.place,
         padding=engine.padding if engine else find_padding(session.plan),
+        root=session.root,
     )

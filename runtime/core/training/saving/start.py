@@ -73,6 +73,7 @@ from diamond.runtime.core.training.saving.places import (
 from diamond.runtime.core.training.saving.run_store import RunStore
 from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.failures import SetupError
+from diamond.runtime.upgrade.metadata import REREAD, REREAD_NOTE
 
 # These settings of the scheme's `data` block affect only training. After a change of
 # them, evaluations can still be compared with earlier ones.
@@ -93,6 +94,7 @@ class Start:
         current: The run's present settings, and the digests of its data.
         changes: One line for each setting that needs `--change`.
         run_dir: The directory that has the checkpoint, which errors name.
+        has_other_tokens: Whether the same files may give other tokens than before.
     """
 
     step: int | None
@@ -100,6 +102,7 @@ class Start:
     current: Meta
     changes: list[str]
     run_dir: Path
+    has_other_tokens: bool = False
 
     @property
     def saved_scheme(self) -> Scheme:
@@ -121,8 +124,9 @@ class Start:
     @cached_property
     def restarts_comparison(self) -> bool:
         """Whether only later evaluations compete for the best checkpoint."""
-        return bool(self.changes) and measures_differently(
-            self.saved, self.current, self.run_dir
+        return self.has_other_tokens or (
+            bool(self.changes)
+            and measures_differently(self.saved, self.current, self.run_dir)
         )
 
     @property
@@ -208,8 +212,8 @@ class Start:
 
     def log_changes(self, log: MetricsLog | NullMetricsLog) -> None:
         """Records the changed settings, if there are any, in the run's metrics."""
-        if self.changes:
-            record: Record = {"step": self.step, "changed": self.changes}
+        if changes := self.changes + ["the reading of text"] * self.has_other_tokens:
+            record: Record = {"step": self.step, "changed": changes}
             if self.restarts_comparison:
                 record[RESTARTS_COMPARISON] = True
             log.write(record)
@@ -261,7 +265,9 @@ def plan_start(
     )
     if length_problem:
         raise SetupError(length_problem)
-    start = Start(step, saved, current, changes, run_dir)
+    start = Start(step, saved, current, changes, run_dir, saved.get(REREAD, False))
+    if REREAD in saved:
+        note(REREAD_NOTE)
     if changes:
         _check_messages(step, start.saved_scheme, start.current_scheme)
         _check_outer_schedules(step, start.saved_scheme, start.current_scheme)

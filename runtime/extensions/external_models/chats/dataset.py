@@ -33,7 +33,6 @@ from diamond.runtime.base.storage.caches.seals import make_cache_key
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import CONTENTS_KEY, Fingerprint
-from diamond.runtime.core.data.old_formats import FORMAT_3_MARKER
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.paths import find_file, find_files
 from diamond.runtime.core.data.patterns import drop_side_files
@@ -190,11 +189,7 @@ def _read_template(root: Path, name: str) -> bytes:
 def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
     """Opens conversations with the model's template, or raises `DataError`."""
     root, model, log = options.root, options.model, options.log
-    is_old, usual = (
-        options.rules.misreads_chats,
-        getattr(model, "context", CHAT_CONTEXT),
-    )
-    context = config.context or (min(usual, CHAT_CONTEXT) if is_old else usual)
+    context = config.context or getattr(model, "context", CHAT_CONTEXT)
     if folder := find_folder(model, root):
         folder.check_source("chats")
         if config.context not in (None, context := folder.length):
@@ -210,21 +205,14 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
         # for a whole conversation.
         may_split=not options.is_private,
         divides=not options.is_private and config.long != "cut",
-        is_old=is_old,
     )
     encoder = ChatEncoder(model_files, context, reading)
     for name, _ in reading.variables:
         if not encoder.template.mentions(name):
             log(as_warning(f"the chat template does not read the variable {name!a}"))
-    if is_old:
-        log(
-            "this run reads conversations as the release that began it did: train in a "
-            "new directory to fix what any warning about them names"
-        )
 
     def find(pattern: str) -> list[Path]:
-        paths = find_files(root, pattern, skips_hidden=True)
-        return paths if options.rules.misreads_tools else drop_side_files(paths)
+        return drop_side_files(find_files(root, pattern, skips_hidden=True))
 
     def read(paths: list[Path]) -> ChatTokens:
         max_lost = get_max_lost(config)
@@ -274,7 +262,6 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
         contents += train.tobytes() + held_out.tobytes()
     digest = make_cache_key(contents)
     [first] = source.read([0])
-    saved = {"chats": encoder.digest, **(FORMAT_3_MARKER if is_old else {})}
     return ChatDataset(
         {"x": x, "y": _Rows(rows, context, padding=_IGNORED, shift=1)},
         np.arange(num_rows),
@@ -282,7 +269,7 @@ def open_chats(config: Chats, options: ReadOptions) -> ChatDataset:
         config.batch,
         options.seed,
         encoder.tokenizer.get_vocab_size(),
-        Fingerprint({CONTENTS_KEY: digest}, preprocessing=saved),
+        Fingerprint({CONTENTS_KEY: digest}, preprocessing={"chats": encoder.digest}),
         separator=SEPARATOR if packs else None,
         summary=f"{counts}\n{_show_example(first, encoder.tokenizer)}",
         overflow=source.overflow,

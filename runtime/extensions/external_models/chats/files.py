@@ -34,8 +34,9 @@ LISTS = "messages", "conversations", "conversation"
 PAIRS = ("prompt", "completion"), ("instruction", "output")
 # Each of these fields *marks* an answer as not to be learned if it has the value given
 # here. A marked answer stays in the conversation, but is left out of the loss.
-OLD_MARKS = dict.fromkeys(("weight", "train", "training", "loss"), False)
-MARKS = OLD_MARKS | {"loss_mask": False, "step_loss_mask": False, "masked": True}
+MARKS = dict.fromkeys(
+    ("weight", "train", "training", "loss", "loss_mask", "step_loss_mask"), False
+) | {"masked": True}
 # These fields of a message are read here, or only tie a tool's result to its call.
 KNOWN = {"role", "from", "content", "value", "tool_calls", "tool_call_id", *REASONING}
 # A mark may also be one of these texts, as it must be in CSV.
@@ -54,7 +55,6 @@ class Reading(NamedTuple):
             it is an error.
         may_split: Whether a conversation may become several sequences of tokens.
         divides: Whether one that is longer than a row continues in further sequences.
-        is_old: Whether the run has the rule `misreads_chats` of `old_formats.py`.
     """
 
     fields: tuple[str, ...] = ()
@@ -63,7 +63,6 @@ class Reading(NamedTuple):
     drops_invalid: bool = False
     may_split: bool = True
     divides: bool = True
-    is_old: bool = False
 
     def reject(self, place: str, cause: object) -> Invalid:
         """Returns a conversation as one to leave out, or raises `DataError`."""
@@ -110,8 +109,7 @@ def read_chats(path: Path, reading: Reading) -> Iterator[Chat | Invalid]:
     for position, record in iter_records(path, make_object=_make_object):
         place = f"{path}, {position}"
         # A spreadsheet saves an empty row as a record whose fields are all empty.
-        is_blank = isinstance(record, dict) and all(x == "" for x in record.values())
-        if is_blank and not reading.is_old:
+        if isinstance(record, dict) and all(x == "" for x in record.values()):
             continue
         chat: Chat | Invalid
         try:
@@ -167,35 +165,29 @@ def _parse_chat(place: str, record: Any, reading: Reading) -> Chat:
         raise ValueError("the messages, and any `tools`, must be lists")
     parsed, learned = list[dict[str, Any]](), []
     for number, turn in enumerate(prompt + turns, 1):
-        messages = _parse_turn(turn, f"message {number}", reading.is_old)
+        messages = _parse_turn(turn, f"message {number}")
         parsed += messages
         learned += [x["role"] == "assistant" and number > len(prompt) for x in messages]
     if rest.get("system") and all(turn["role"] != "system" for turn in parsed):
         system = {"role": "system", "content": rest.pop("system")}
-        parsed[:0], learned[:0] = (
-            _parse_turn(system, "`system`", reading.is_old),
-            [False],
-        )
+        parsed[:0], learned[:0] = _parse_turn(system, "`system`"), [False]
     if not any(learned):
         raise ValueError("it has no answer to learn: add a message of the `assistant`")
-    marks = OLD_MARKS if reading.is_old else MARKS
     answers = [
         index
         for index, turn in enumerate(parsed)
         if learned[index]
-        and all(_parse_mark(turn.get(key)) != off for key, off in marks.items())
+        and all(_parse_mark(turn.get(key)) != off for key, off in MARKS.items())
     ]
-    variables = None
-    if not reading.is_old:
-        answers = [] if _pop_marks(rest) else answers
-        name = "chat_template_kwargs"
-        variables = _parse_json(rest.pop(name, None), f"`{name}`")
-        if not isinstance(variables, dict | None):
-            raise ValueError(f"`{name}` is not an object")
+    answers = [] if _pop_marks(rest) else answers
+    name = "chat_template_kwargs"
+    variables = _parse_json(rest.pop(name, None), f"`{name}`")
+    if not isinstance(variables, dict | None):
+        raise ValueError(f"`{name}` is not an object")
     answers = answers[-1:] if reading.learns_last else answers
     unread = tuple(str(key) for key in rest if rest[key] not in ("", [], {}))
     others = {key for x in parsed for key in x if (key, x["role"]) != ("name", "tool")}
-    others -= {*KNOWN, *marks}
+    others -= {*KNOWN, *MARKS}
     return Chat(place, parsed, tools, answers, variables, unread, tuple(others))
 
 
@@ -235,7 +227,7 @@ def _pop_turns(rest: dict[str, Any], reading: Reading) -> tuple[list[Any], Any]:
         if not _is_turns(ask) and (given := rest.pop(name, "")) != "":
             ask = "\n\n".join(_to_text(x, f"`{name}`") for x in (ask, given))
     if not _is_turns(say):
-        keys = [] if reading.is_old else [key for key in REASONING if rest.get(key)]
+        keys = [key for key in REASONING if rest.get(key)]
         say = [{"role": "assistant", "content": say, **{k: rest.pop(k) for k in keys}}]
     if _is_turns(ask):
         return ask, say
@@ -283,7 +275,7 @@ def _to_text(value: Any, name: str) -> str:
     return value
 
 
-def _join_parts(parts: Any, is_old: bool) -> dict[str, str]:
+def _join_parts(parts: Any) -> dict[str, str]:
     """Returns the fields for a message whose content is a list of typed parts.
 
     Raises:
@@ -292,16 +284,16 @@ def _join_parts(parts: Any, is_old: bool) -> dict[str, str]:
     fields = {"content": ""}
     for part in parts:
         key, text = "content", "text"
-        if not is_old and (kind := {**part}.get("type")) in REASONING:
+        if (kind := {**part}.get("type")) in REASONING:
             key, text = REASONING[0], kind if kind in part else text
         # In Mistral's files, the reasoning is a list of parts in its turn.
         is_nested = isinstance(value := part[text], list)
-        value = _join_parts(value, is_old)["content"] if is_nested else value
+        value = _join_parts(value)["content"] if is_nested else value
         fields[key] = fields.get(key, "") + value
     return fields
 
 
-def _parse_turn(turn: Any, name: str, is_old: bool) -> list[dict[str, Any]]:
+def _parse_turn(turn: Any, name: str) -> list[dict[str, Any]]:
     """Converts a message of any known layout to one with `role` and `content`.
 
     Any results of tools that the message contains follow it as messages of their own.
@@ -324,7 +316,7 @@ def _parse_turn(turn: Any, name: str, is_old: bool) -> list[dict[str, Any]]:
     if content and isinstance(content, list):
         # A part without text leaves `content` a list, which only a tool may return.
         with contextlib.suppress(TypeError, KeyError):
-            turn |= _join_parts(content, is_old)
+            turn |= _join_parts(content)
             content = turn["content"]
     if ROLES[role] == "tool" and isinstance(content, dict | list):
         content = json.dumps(content, ensure_ascii=False)
@@ -332,7 +324,7 @@ def _parse_turn(turn: Any, name: str, is_old: bool) -> list[dict[str, Any]]:
         "role": ROLES[role],
         "content": _to_text(content, f"the `content` of {name}"),
     }
-    for key in OLD_MARKS if is_old else MARKS:
+    for key in MARKS:
         if _parse_mark(turn.get(key, 1)) not in (0, 1):
             raise ValueError(f"the `{key}` of {name} is neither 0 nor 1")
     for call in turn.get("tool_calls", ()):
@@ -346,8 +338,8 @@ def _parse_turn(turn: Any, name: str, is_old: bool) -> list[dict[str, Any]]:
                 raise ValueError(f"a tool call of {name} has no `name`")
     # Gemma's files keep the results in the answer, where they would be learned.
     messages = [turn]
-    for result in () if is_old else turn.pop("tool_responses", ()):
+    for result in turn.pop("tool_responses", ()):
         message = {**result, "role": "tool"}
         message["content"] = message.pop("response", None)
-        messages += _parse_turn(message, f"a result in {name}", is_old)
+        messages += _parse_turn(message, f"a result in {name}")
     return messages

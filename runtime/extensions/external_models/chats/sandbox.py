@@ -162,26 +162,23 @@ class Renderer:
         return text
 
     def arrange(
-        self, turns: Any, tools: Any, answers: list[int], may_split: bool, is_old: bool
+        self, turns: Any, tools: Any, answers: list[int], may_split: bool
     ) -> tuple[list[Sequence], list[str]]:
         """Returns the sequences that teach `answers`, and what the user should know.
 
         Usually the whole conversation is the only sequence. But many templates write an
         answer's reasoning only if no later question follows. Such an answer gets a
         sequence of its own that ends with it, which is what the model sees when it
-        generates. The second result has keys of `WARNINGS` in `tokens.py`, and the last
-        two arguments are fields of `Reading` in `files.py`.
+        generates. The second result has keys of `WARNINGS` in `tokens.py`, and
+        `may_split` is as in `Reading` of `files.py`.
         """
-        if is_old:
-            text, spans = self.locate(turns, tools, answers)
-        else:
-            turns, (text, spans) = self._fit(turns, tools, answers)
+        turns, (text, spans) = self._fit(turns, tools, answers)
         # The spans of `{% generation %}` blocks need not be one for each answer.
         each = [[x] for x in spans] if len(spans) == len(answers) else None
         pairs = zip(answers, each or itertools.repeat(spans), strict=False)
         lacking = [i for i, own in pairs if not _is_complete(turns[i], text, own)]
         alone = {}
-        for index in () if is_old else lacking:
+        for index in lacking:
             # The template may refuse the shorter conversation in any way.
             with contextlib.suppress(Exception):
                 alone[index] = self._write_last(turns[: index + 1], tools)
@@ -190,13 +187,12 @@ class Renderer:
         sequences = [*alone.values()]
         if rest := [index for index in answers if index not in alone]:
             whole = self.locate(turns, tools, rest) if alone else (text, spans)
-            sequences.append(whole if is_old else self._unmark(turns, tools, *whole))
+            sequences.append(self._unmark(turns, tools, *whole))
         asked = (x["content"] for x in turns if x["role"] != "assistant")
         facts = {
             "lost": not all(_is_written(content, text) for content in asked)
             or (tools and self.render(turns, None) == text),
             "shortened": len(alone) < len(lacking),
-            "results": is_old and self._find_others(turns, tools, text, spans) != [],
         }
         return sequences, [key for key in facts if facts[key]]
 

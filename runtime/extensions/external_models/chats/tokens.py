@@ -8,7 +8,6 @@ sequence of the same conversation follows.
 """
 
 import bisect
-import hashlib
 import itertools
 import json
 import re
@@ -63,7 +62,6 @@ WARNINGS = {
     "shortened": "have an answer whose reasoning or other text the template leaves "
     "out, so that it is not learned: set `template` or `variables`, or move the "
     "reasoning into `content`, between `<think>` and `</think>`",
-    "results": "have a tool's result inside an answer, where it is learned",
     "empty": "have an empty answer, from which the model learns to say nothing",
     "endless": "have an answer without an end token, so the model does not learn to "
     "stop: set `template`, or `eos_token` in `tokenizer_config.json`",
@@ -192,7 +190,7 @@ class ChatEncoder:
         reading = self.reading
         variables = dict(reading.variables) | (chat.variables or {})
         arguments = chat.turns, chat.tools, chat.answers
-        return "arrange", variables, *arguments, reading.may_split, reading.is_old
+        return "arrange", variables, *arguments, reading.may_split
 
     def _encode_chat(self, chat: Chat, reply: Any) -> Encoded:
         """Returns what `encode` yields, given the template's reply to the whole."""
@@ -350,11 +348,6 @@ class ChatTokens:
         self._starts = np.cumsum(self.lengths, dtype=np.int64) - self.lengths
         self._tokens = join_sequences(shard.tokens for shard in shards)
         self.digest = repr(join_summaries(shard.record.summary for shard in shards)[:2])
-        if encoder.reading.is_old:  # The run's checkpoints have this kind of digest.
-            digest = hashlib.sha256()
-            for block in self._tokens.iter_blocks():
-                digest.update(block.data)
-            self.digest = digest.hexdigest()
 
     def list_sequences(self, chats: Integers) -> Integers:
         """Returns the indices of some conversations' sequences, in ascending order."""

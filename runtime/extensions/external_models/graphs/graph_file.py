@@ -101,7 +101,7 @@ def parse_model(data: bytes) -> GraphModel:
     try:
         top = check_type(dict, parse_json(data))
         version = check_count(top["format"])
-        is_known = version in (1, FORMAT, BUILT_IN_LAYERS_FORMAT)
+        is_known = 0 < version <= FORMAT or version == BUILT_IN_LAYERS_FORMAT
         _require(is_known, f"it has format {version}: upgrade diamondc")
         entries = top["tensors"].items()
         tensors = {_read_name(name): _read_tensor(**x) for name, x in entries}

@@ -73,8 +73,8 @@ def find_expert_role(layer: Any, name: str) -> str:
     """Returns the key in `ROLES` for a layer's parameter, if it is one of experts."""
     if not (hasattr(layer, "_apply_gate") and hasattr(layer, "is_transposed")):
         return ""
-    # With `batched_mm`, a module may resume a run of diamondc 0.3.0, whose optimizer
-    # `muon` has no state for matrices of experts.
+    # With `batched_mm`, a module may resume a stored run whose optimizer `muon` has
+    # no state for matrices of experts.
     if layer.config._experts_implementation == "batched_mm":
         return ""
     if name.endswith("_proj"):

@@ -45,8 +45,8 @@ class ModelFolder(NamedTuple):
         framing: The resizing and cropping of images, if the model takes those. The
             graph normalizes their values itself.
         labels: The names of the outputs, if the model has kept a head that names them.
-            Classes of these names keep their outputs. A folder of format 1 has none,
-            so that its runs go on numbering their classes in sorted order.
+            Classes of these names keep their outputs. If a folder names none, its
+            runs number their classes in sorted order.
         packs: Whether the graph keeps the documents of a row apart (`packing.py`).
     """
 

@@ -27,7 +27,6 @@ from diamond.dsl.vocabulary.external_models.hugging_face import (
     name_architecture,
     parse_settings,
     read_config,
-    restate_format_1,
     shorten_context,
 )
 from diamond.dsl.vocabulary.external_models.quantization import QUANTIZATION
@@ -40,12 +39,13 @@ from diamond.runtime.base.storage.untrusted_json import parse_json
 from diamond.runtime.base.weights.lazy import AbsentTensor, LazyTensor
 from diamond.runtime.base.weights.quantized import take_view
 from diamond.runtime.base.weights.safetensors import Tensors, stream_tensors
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.extensions.external_models.pretrained.hugging_face_params import (
     ParamMapping,
     map_params,
     name_mixture,
 )
+from diamond.runtime.upgrade.configs import restate_config
 
 # Some checkpoints have redundant tensors: causal masks and rotary frequencies.
 IGNORED_TENSORS = re.compile(r".*(\.attn\.(masked_)?bias|rotary_emb\.inv_freq)")
@@ -77,7 +77,7 @@ def from_hugging_face(
         model: Architecture of the model to initialize.
         directory: Checkpoint directory, whose `config.json` must agree with `model`.
         tensors: Tensors of the checkpoint, by Hugging Face name.
-        rules: The rules of the format in which the run began.
+        rules: Those of the run.
         absent: The parameters whose files are missing. Each becomes an `AbsentTensor`.
 
     Raises:
@@ -86,7 +86,7 @@ def from_hugging_face(
     """
     config = read_config(directory)
     if rules.misreads_configs:
-        config = restate_format_1(config)
+        config = restate_config(config)
     hint = ": build the model with `diamond.read_transformer`"
     _check_settings(model, config, str(directory / CONFIG), hint)
     model = replace(model, vocabulary=parse_settings(config)["vocabulary"])
@@ -98,8 +98,7 @@ def from_hugging_face(
     for name in sorted(tensors):
         if name not in expected and not IGNORED_TENSORS.fullmatch(name):
             raise ValueError(f"the checkpoint has an unknown tensor `{name}`")
-    # A run whose directory has format 1 began before these checks existed. It resumes
-    # from its own checkpoint, so they must not stop it.
+    # Such a run resumes from its own checkpoint, so these checks must not stop it.
     if not rules.misreads_configs:
         for mapping in mappings:
             _check_tensors(mapping, tensors)
@@ -279,7 +278,7 @@ def _update_config(model: Transformer, config: dict[str, Any]) -> dict[str, Any]
     try:
         _check_settings(model, config, source)
     except ValueError:
-        config = restate_format_1(config)
+        config = restate_config(config)
         _check_settings(model, config, source)
     # The base model may lack a head.
     name = name_architecture(config["model_type"])

@@ -30,7 +30,7 @@ from diamond.runtime.extensions.external_models.pretrained.pretrained_files impo
 )
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 
-FORMAT = 2  # Format 1 differs only in that its digests never come from BLAKE3.
+FORMAT = 2
 # This is the only key of a pin that has just the result of `digest_starts`.
 STARTS = "first values"
 _READ_ERRORS = (OSError, ValueError, TypeError, KeyError)
@@ -44,7 +44,7 @@ def read_pin(run_dir: Path) -> dict[str, str]:
     """
     try:
         content = parse_json(files.read_regular(run_dir, PIN_FILE, MAX_INPUTS_BYTES))
-        if content["format"] not in (1, FORMAT):
+        if content["format"] not in range(1, FORMAT + 1):
             raise ValueError("a later release has written it")
         return check_type(dict, content["digests"])
     except FileNotFoundError:

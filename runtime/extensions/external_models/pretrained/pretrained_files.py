@@ -18,7 +18,6 @@ from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.base.weights.safetensors import read_tensors
-from diamond.runtime.core.data.old_formats import FORMAT_1_MARKER
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.extensions.external_models.file_names import (
     ALLOWED_FILES,
@@ -88,8 +87,6 @@ def describe_pretrained(
     templates = {name: used[name] for name in used if name.endswith(".jinja")}
     if files := used | encode_files(scheme, options, tokenizer) | templates:
         entries["pretrained"] = files
-    if options.rules.misreads_configs and isinstance(scheme.model, Transformer):
-        entries |= FORMAT_1_MARKER
     return entries
 
 

@@ -7,7 +7,6 @@ parameters start anew. `slots.py` then loads the others.
 import contextlib
 import json
 from collections.abc import Callable, Container, Mapping
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,7 +27,6 @@ from diamond.dsl.vocabulary.external_models.hugging_face import (
     CONFIG,
     parse_settings,
     read_config,
-    restate_format_1,
 )
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.dsl.vocabulary.queries.base_model import find_hub_model
@@ -220,30 +218,6 @@ def _make_zero_tensors(directory: Path) -> Tensors:
         for mapping in map_params(model)
         for name in mapping.hf_names
     }
-
-
-def keep_format_1_model(scheme: Scheme, root: Path, log: LogFn) -> Scheme:
-    """Returns the scheme with the model that a run of format 1 was started with.
-
-    Such a run read some settings of `config.json` differently from `transformers`. Its
-    checkpoints belong to that reading, so the run keeps it, with a warning.
-    """
-    name, model = scheme.train.pretrained, scheme.model
-    if not isinstance(model, Transformer) or name is None or find_path_problem(name):
-        return scheme
-    with contextlib.suppress(ValueError):  # `start_from_weights` reports it.
-        config = read_config(root / name)
-        new, old = parse_settings(config), parse_settings(restate_format_1(config))
-        if misread := {key: old[key] for key in old if old[key] != new[key]}:
-            settings = ", ".join(f"`{key}`" for key in misread)
-            warning = as_warning(
-                f"this run reads `{name}` as diamondc 0.1.0 did, with another "
-                f"{settings} than `transformers`: train in a new directory to read it "
-                "correctly"
-            )
-            log(warning)
-            return replace(scheme, model=replace(model, **misread))
-    return scheme
 
 
 def _replace_initial_values(

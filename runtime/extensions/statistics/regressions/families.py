@@ -157,9 +157,7 @@ class _Gaussian(Family):
         rows = params["num_rows"]
         freedom = rows - count_coefficients(params)
         inflation = (rows - self.has_intercept) / freedom
-        # A run that an earlier release began, in format 2 of the run directory, did not
-        # store the log-likelihood's constant term, so its log-likelihood is reported as
-        # unknown.
+        # A stored run may lack the log-likelihood's constant term, which is then zero.
         constant = params["saturated"] if params["saturated"] and freedom else np.nan
         return {
             "deviance": loss,

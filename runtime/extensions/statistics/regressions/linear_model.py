@@ -150,10 +150,8 @@ class LinearModel(ABC):
             "descent": (),
             "num_steps": (),
             "is_done": (),
-            # A run that an earlier release stored, in format 2 of the run directory,
-            # lacks all parameters from here on, and they are read as zeros. The basis
-            # is stored as a lower triangle, and is all zeros unless the columns are
-            # whitened.
+            # A stored run may lack all parameters from here on, and has zeros then.
+            # The basis is a lower triangle, and zero unless the columns are whitened.
             "basis": moments.count_pairs(size),
             # This is the lower triangle of the covariance of `weights`.
             "covariance": moments.count_pairs(size * outputs),

@@ -36,19 +36,15 @@ def regression(
     term: Linear | Logistic | Poisson,
     columns: Columns,
     tolerance: float,
-    refines_errors: bool = True,
     terms: Mapping[str, Sequence[int]] = {},
 ) -> Sums:
     """Builds `linear`, `logistic` or `poisson`.
 
-    `refines_errors` allows one more pass, which makes the standard errors more
-    accurate. It is off for a run that began in format 1 or 2 of the run directory,
-    whose release had no such pass, so that resuming the run does not change its result.
     `terms` has the indices of the features that are tested together.
     """
     model = families.FAMILIES[type(term)](term, columns)
     model.terms = terms
-    solver = Newton(model, tolerance, refines_errors=refines_errors)
+    solver = Newton(model, tolerance)
     sums = solve_model(solver)._replace(measure=model.measure)
     if isinstance(term, Logistic):
         if term.firth:

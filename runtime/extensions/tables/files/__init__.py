@@ -15,6 +15,5 @@ Start with `open_table` in `reading.py`, which goes through these stages:
    between two dates.
 
 Later stages get NumPy arrays through `columns.py`, and smaller blocks through
-`slabs.py`. `digests.py` recognizes files that were read before. `format_1.py` has the
-parsers that runs from the first release keep using.
+`slabs.py`. `digests.py` recognizes files that were read before.
 """

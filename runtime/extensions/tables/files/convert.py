@@ -25,7 +25,6 @@ from diamond.runtime.base.storage.caches import rule, seals
 from diamond.runtime.base.storage.caches.entries import load_entry
 from diamond.runtime.base.system.notes import FIRST_RUN
 from diamond.runtime.core.data.dataset import LogFn
-from diamond.runtime.extensions.tables.files import format_1
 from diamond.runtime.extensions.tables.files.cells import is_text
 from diamond.runtime.extensions.tables.files.dialect import (
     Dialect,
@@ -48,6 +47,7 @@ from diamond.runtime.extensions.tables.files.text import (
     split_records,
 )
 from diamond.runtime.failures import as_data_error
+from diamond.runtime.upgrade import table_parsers
 
 # Text up to this many bytes parses in about a second, so it is not cached.
 MAX_UNCACHED_BYTES = 64 * 2**20
@@ -72,7 +72,7 @@ def open_text(
         DataError: If parsing fails or the cache is not writable.
     """
     if hints.rules.guesses_types:
-        parse = format_1.PARSERS.get(parse, parse)
+        parse = table_parsers.PARSERS.get(parse, parse)
     if cache_root is None:
         dialect = _detect(path, parse, hints)
         data = b"".join(read_text(path, dialect.encoding))[dialect.start :]
@@ -100,8 +100,8 @@ def open_text(
 
 def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
     """Detects how a file is written. Only CSV has more to detect than an encoding."""
-    if parse is format_1.parse_typed_csv:
-        return format_1.make_dialect(next(read_text(path), b""))
+    if parse is table_parsers.parse_typed_csv:
+        return table_parsers.make_dialect(next(read_text(path), b""))
     encoding = detect_encoding(path, hints.encoding)
     if parse is parse_csv:
         return detect_dialect(path, encoding, hints)

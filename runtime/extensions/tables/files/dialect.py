@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from diamond.runtime.core.data.dataset import fold_name
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.readers.streams import ENCODINGS, open_decompressed
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.failures import DataError
 
 SEPARATORS = ",;\t|"
@@ -60,7 +60,7 @@ class Hints(NamedTuple):
             this file may be written differently. A detected dialect then takes
             precedence if its header has all `names`.
         rules: How the release of Diamond that began the run read its data, which a
-            resumed run keeps to (`data/old_formats.py`). The first release detected
+            resumed run keeps to (`data/rules.py`). The first release detected
             only the separator.
         text: The column of free text, if there is one.
         sheet: The sheet to read of a workbook that has several.

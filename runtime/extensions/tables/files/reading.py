@@ -23,8 +23,8 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import may_have_classes
 from diamond.dsl.vocabulary.queries.roles import find_follow_up, has_event_words
 from diamond.runtime.core.data.dataset import fold_name
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.core.data.sites.doubts import as_doubt
 from diamond.runtime.extensions.tables.description import get_columns
 from diamond.runtime.extensions.tables.files.cells import FORMS, ColumnType, is_text
@@ -95,7 +95,7 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
     tested = [condition.column for condition in config.where]
     named = (*tested, *roles.values(), *config.inputs, *config.categories)
     spelled = [name for name in named if "*" not in name]
-    hints = _make_hints(config, spelled)._replace(rules=options.rules.narrow(config))
+    hints = _make_hints(config, spelled)._replace(rules=options.rules)
     hints = _add_number_hints(hints, config, may_have_classes(loss))
     blocks = open_blocks(root, config.files, log, hints)
     if not blocks:

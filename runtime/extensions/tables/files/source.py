@@ -22,9 +22,9 @@ from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.site_data import SiteColumn
 from diamond.runtime.base.storage.caches.rule import Stamp, stamp_sources
 from diamond.runtime.core.data.dataset import LogFn, no_log
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.paths import find_files, stat_file
 from diamond.runtime.core.data.readers import streams
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.core.data.sampling import Integers
 from diamond.runtime.extensions.tables.files import foreign, translation
 from diamond.runtime.extensions.tables.files.cells import (
@@ -104,7 +104,7 @@ class TableFile(NamedTuple):
             is empty, the file's names are used as they are.
         types: How the columns in use are read.
         rules: The ways in which an older release read files, which a run keeps if it
-            began under that release (`data/old_formats.py`).
+            began under that release (`data/rules.py`).
         is_exact: Whether the file is read for learning by sums, which takes float64 and
             reads in slabs (`slabs.py`).
         sheet_rows: The number of each row in its sheet, if the file is a workbook.

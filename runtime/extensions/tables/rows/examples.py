@@ -20,7 +20,6 @@ from numpy.typing import NDArray
 
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Loss
 from diamond.dsl.vocabulary.plugins import PluginLoss
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.blocks import BlockChecksums
 from diamond.runtime.core.data.dataset import (
     EXAMPLE_WEIGHT,
@@ -130,16 +129,6 @@ def choose_class_encoding(
     return ClassEncoding(int(targets[-1]) + 1)
 
 
-def _reads_as_format_3(blocks: Sequence[RowBlock]) -> bool:
-    """Returns whether a run must remember that it reads its files as format 3 did.
-
-    Any kind of file may be affected, as a CSV file is by a closing row of means. Older
-    runs have the marker of their own format, which implies these rules.
-    """
-    rules = blocks[0].file.rules
-    return rules.misreads_cells and not rules.lacks_cohorts
-
-
 class ExampleReader:
     """Reads the examples of a table one block at a time.
 
@@ -213,8 +202,7 @@ class ExampleReader:
                 "layout": layout,
                 "survey": stats._replace(target_counts=()),
                 "classes": self.class_encoding.values,
-                **(old_formats.FORMAT_1_MARKER if is_guessed else {"reading": saved}),
-                **(old_formats.FORMAT_3_MARKER if _reads_as_format_3(blocks) else {}),
+                **({} if is_guessed else {"reading": saved}),
             },
         )
 

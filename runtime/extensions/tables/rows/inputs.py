@@ -280,8 +280,7 @@ def read_new_rows(
         encoder: The preprocessing of training.
         blocks: The new rows, with their categories as they are stored.
         kinds: How training read each column, such as "numbers", or "names" for text as
-            it is written. It is empty for a run of *format 1*, which began under the
-            first release. That release guessed each column's type from its values.
+            it is written. It is empty for a run that `guesses_types`.
         unseen: A counter, to which the number of unseen values in each column is added.
         needs_categories: Whether training left out the rows without a category.
 
@@ -305,12 +304,12 @@ def read_new_rows(
         # spelling of its own. It then also matches a value that training knew as `1.0`.
         if is_typed:
             known = {guess_name(v) or v: v for v in known if v} | known
-        is_format_1 = name not in kinds
+        is_guessed = name not in kinds
         word = HIVE_NULL if name in block.file.constants else block.file.is_csv and "NA"
         # Spark writes a missing value as `HIVE_NULL` in a directory's name, and R as
-        # `NA` in a CSV file. A run of format 1 learned these words as ordinary
+        # `NA` in a CSV file. A run that guesses types has learned these words as
         # categories, so a missing value is turned back into the word.
-        if is_format_1 and word in known:
+        if is_guessed and word in known:
             column = column.fill_null(word)
         texts = pa.chunked_array([column.unique().drop_null()])
         missing = block.file.list_missing(name, missing_values)
@@ -326,9 +325,9 @@ def read_new_rows(
             if not is_as_trained:
                 guess = names[index] and guess_name(names[index])
                 spellings = [text, names[index], f"{text} 00:00:00", guess]
-                if is_format_1 and not guess and encoder.config.missing == "refuse":
+                if is_guessed and not guess and encoder.config.missing == "refuse":
                     # This text, such as `NA`, looks like a missing value, which would
-                    # be refused. A run of format 1 accepts any text, so the value stays
+                    # be refused. Such a run accepts any text, so the value stays
                     # as written and counts as an unseen category.
                     spellings.append(text)
             names[index] = next(

@@ -34,7 +34,6 @@ from diamond.dsl.vocabulary.queries.roles import PARTY, list_shared_columns
 from diamond.runtime.base.storage.caches.rule import CACHE_DIR, make_cache_dir
 from diamond.runtime.base.storage.caches.seals import make_cache_key
 from diamond.runtime.base.storage.files import open_atomic
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import (
     Fingerprint,
@@ -289,9 +288,7 @@ def _concat_features(
     for party, data in datasets.items():
         inputs[:, party, : encoded[party].width] = data.arrays["x"][rows]
     own = first.fingerprint.preprocessing
-    common = {
-        key: own[key] for key in ("classes", *old_formats.FORMAT_1_MARKER) if key in own
-    }
+    common = {"classes": own["classes"]} if "classes" in own else {}
     fingerprint = Fingerprint(
         merge_dicts(party.file_digests for party in encoded),
         files=merge_dicts(data.fingerprint.files for data in datasets.values()),

@@ -17,6 +17,7 @@ from diamond.runtime.federation.messages.site_connection import SiteConnection
 from diamond.runtime.federation.stages import batches
 from diamond.runtime.federation.stages.batches import DataDescription
 from diamond.runtime.federation.state import changes
+from diamond.runtime.upgrade.served import recount_text
 
 
 class StageQuestions(Questions):
@@ -63,14 +64,20 @@ class StageQuestions(Questions):
                     "anew in another directory with --out"
                 )
             return
-        if self._record.saved:
+        record = self._record
+        if recounted := recount_text(settled, value, self._scheme, record.format):
+            record.gathered[kind][0] = recounted
+            self._save_record()
+            cause = "the text has other windows by today's reading"
+            raise changes.RestartError(cause, port, "the run is planned for those")
+        if record.saved:
             raise ValueError(
                 "has other data than the run began with: restore it, or have the "
                 "coordinator serve again with --change to go on with this data"
             )
         if connection.site and (reason := self._find_misfit(value, settled)):
             raise ValueError(reason)
-        self._record.restart()
+        record.restart()
         self._save_record()
         cause = f"site {self._label(connection.site)} {changes.CHANGED}"
         raise changes.RestartError(cause, port)

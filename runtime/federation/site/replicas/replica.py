@@ -19,7 +19,7 @@ from diamond.runtime.actors.rounds.replica import ReplicaStepper
 from diamond.runtime.actors.transports.interface import Link
 from diamond.runtime.assembly.methods import open_batches
 from diamond.runtime.base.storage.masks import mark_masked
-from diamond.runtime.core.data.old_formats import Rules
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.extensions.policy import describe_statistics
 from diamond.runtime.extensions.privacy.promise import keeps_evaluations
 from diamond.runtime.extensions.privacy.rare_values import check_rare_values

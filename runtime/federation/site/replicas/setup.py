@@ -30,8 +30,8 @@ from diamond.runtime.core.data.dataset import (
     gather_locally,
     no_log,
 )
-from diamond.runtime.core.data.old_formats import CURRENT, Rules
 from diamond.runtime.core.data.python.user_datasets import refuse_loader
+from diamond.runtime.core.data.rules import CURRENT, Rules
 from diamond.runtime.core.data.sites.doubts import refuse_grave_doubts
 from diamond.runtime.core.data.sites.encodings import has_scans
 from diamond.runtime.extensions.policy.daily_limit import check_run

@@ -22,8 +22,8 @@ from diamond.runtime.assembly.preflight import check_changed_inputs, check_hazar
 from diamond.runtime.base.console.hazards import HazardLog, refuse_hazards
 from diamond.runtime.base.storage.run_layout import DISCLOSURES, MAX_INPUTS_BYTES, STAGE
 from diamond.runtime.base.storage.sites import FIRST_STEP
-from diamond.runtime.core.data.old_formats import Rules
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.core.training.metrics import format_metrics
 from diamond.runtime.failures import explain_out_of_memory
 from diamond.runtime.federation.base_model.model_transfer import Fetcher

@@ -23,7 +23,7 @@ from diamond.dsl.vocabulary.hardware import Price
 from diamond.runtime.core.checkpoints.compatibility import (
     check_identity,
     find_resized_axis,
-    migrate_digests,
+    match_digests,
     note_changes,
 )
 from diamond.runtime.core.checkpoints.identity import describe_run, describe_settings
@@ -202,30 +202,9 @@ def test_other_versions_are_told():
 ORIGIN = Fingerprint({"data contents of x.npy": "1", "data contents of y.npy": "2"})
 
 
-def held_with_one_digest(former):
-    """Holds what earlier versions wrote against a run whose files have digests."""
-    origin = dataclasses.replace(ORIGIN, legacy_digest=lambda: former)
-    saved = migrate_digests(describe_run(SCHEME, "mesh", DATA), origin)
-    check_identity(saved, describe_run(SCHEME, "mesh", origin.digests))
-
-
-def test_runs_with_one_digest_for_all_files_go_on():
-    held_with_one_digest(former="00")
-
-
-def test_unless_it_is_another_one():
-    with pytest.raises(SetupError, match=r"contents of x.npy: saved 00, now 1"):
-        held_with_one_digest(former="01")
-
-
-def test_data_that_still_have_one_digest_need_no_other():
-    saved = describe_run(SCHEME, "mesh", DATA)
-    assert migrate_digests(saved, Fingerprint(DATA)) == saved
-
-
 @pytest.mark.parametrize("odd", ["text", ["a"], None, 1])
 def test_a_description_of_odd_types_is_another_scheme(odd):
-    saved = migrate_digests({"fields": odd}, Fingerprint(DATA))
+    saved = match_digests({"fields": odd}, Fingerprint(DATA))
     with pytest.raises(SetupError, match="a different scheme"):
         check_identity(saved, describe_run(SCHEME, "mesh", DATA))
 

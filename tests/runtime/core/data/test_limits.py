@@ -12,7 +12,7 @@ from diamond.runtime.assembly.data import (
     open_present_sites,
     open_scheme_data,
 )
-from diamond.runtime.core.checkpoints.compatibility import migrate_digests
+from diamond.runtime.core.checkpoints.compatibility import match_digests
 from diamond.runtime.core.data import DataError
 from diamond.runtime.core.data.sites.summaries import gather_site_metadata
 from diamond.runtime.extensions.policy import describe_statistics
@@ -251,11 +251,11 @@ def test_a_run_resumes_whether_or_not_its_files_were_named(root):
     numbered = Link().open(load(), root, Policy()).fingerprint
     assert named.digests != numbered.digests
     for before, now in ((named, numbered), (numbered, named)):
-        saved = migrate_digests({"fields": dict(before.digests)}, now)
+        saved = match_digests({"fields": dict(before.digests)}, now)
         assert saved["fields"] == now.digests
     write(root / "site1/Doe.csv", ROWS[1:])
     changed = Link().open(load(), root, Policy()).fingerprint
-    saved = migrate_digests({"fields": dict(named.digests)}, changed)
+    saved = match_digests({"fields": dict(named.digests)}, changed)
     assert saved["fields"] != changed.digests
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from diamond.runtime.core.data import DataError
-from diamond.runtime.core.data.paths import compute_legacy_digest, find_file, find_files
+from diamond.runtime.core.data.paths import find_file, find_files
 
 
 @pytest.fixture
@@ -88,18 +88,3 @@ def test_the_root_itself_may_be_a_link(root: Path) -> None:
     link = root.parent / "link"
     link.symlink_to(root)
     assert find_file(link, "b.txt").read_text() == "b"
-
-
-def test_the_digest_of_earlier_versions_stays(
-    root: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    paths = find_files(root, "**/*.txt")
-    assert compute_legacy_digest(paths, root) == (
-        "add914db1f504d5564e3d4a09c49c140351a99b111b9212d53afc95ea0958379"
-    )
-    monkeypatch.setattr("diamond.runtime.core.data.paths.MAX_EAGER_BYTES", 0)
-    for path in paths:
-        os.utime(path, ns=(0, 5))
-    assert compute_legacy_digest(paths, root) == (
-        "5e20f267374e8c746564498d526603256ef20011aac66758eff9560ca3939e2f"
-    )

@@ -13,9 +13,9 @@ import pytest
 import diamond
 from diamond.compiler.step.batch_tree import make_template
 from diamond.runtime.base.console.hazards import HazardLog
-from diamond.runtime.core.data.old_formats import FORMAT_1, FORMAT_1_MARKER
 from diamond.runtime.core.data.python import user_rows
 from diamond.runtime.core.data.python.user_datasets import flatten_dataset
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.failures import DataError
 
 X, Y = np.arange(24.0, dtype=np.float32).reshape(8, 3), np.arange(8, dtype=np.int32)
@@ -146,12 +146,10 @@ def test_held_out_columns_are_matched_by_name():
 
 
 def test_a_run_of_format_1_keeps_its_32_bits():
-    data, notes = diamond.dataset({"x": X.astype(np.uint8)}, batch=4), []
-    flat, _ = flatten_dataset(data, "fp32", notes.append, FORMAT_1)
+    data = diamond.dataset({"x": X.astype(np.uint8)}, batch=4)
+    flat, _ = flatten_dataset(data, "fp32", rules=Rules(widens_integers=True))
     assert flat.batch_at(0)["x"].dtype == np.int32
-    assert flat.fingerprint.preprocessing == FORMAT_1_MARKER
     assert flat.fingerprint.digests == data.fingerprint.digests
-    assert "`x` is int32, not uint8" in notes[0]
 
 
 def test_a_process_reads_only_its_rows_and_a_restart_the_same_ones():

@@ -8,12 +8,9 @@ from flax import nnx
 import diamond
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.assembly.loading import collect_inputs, read_rules
-from diamond.runtime.base.processes import ALONE
-from diamond.runtime.base.storage.run_layout import RunDirectory
 from diamond.runtime.core.checkpoints import CheckpointReader
-from diamond.runtime.core.data.old_formats import CURRENT
 from diamond.runtime.core.data.place import Place
+from diamond.runtime.core.data.rules import CURRENT
 from diamond.runtime.core.training.saving.places import measure_batch
 from diamond.runtime.failures import SetupError
 from diamond.runtime.inference.trained_run import read_run
@@ -88,19 +85,6 @@ def test_an_epoch_keeps_its_length_under_the_context_of_the_data(train):
     with pytest.raises(SetupError, match=r"set train\.steps=36 "):
         train("1 epochs", 3, context=2)
     assert (train(36, 3, context=2) == 1).all()
-
-
-def test_a_run_of_format_4_is_still_known_without_its_checkpoints(
-    copy_release, tmp_path
-):
-    copy_release("0.4.0")
-    rules = read_rules(tmp_path / "run", ALONE)
-    np.save(tmp_path / "a.npy", np.arange(999))
-    scheme, _ = load_text('data text { files = "a.npy" }')
-    data = open_scheme_data(scheme, tmp_path, rules=rules)
-    assert not read_rules(tmp_path, ALONE).shuffles_windows
-    RunDirectory(tmp_path).write_inputs(collect_inputs(scheme, data, rules))
-    assert read_rules(tmp_path, ALONE).shuffles_windows
 
 
 @pytest.mark.parametrize("partition", ["", "; partition = even"])

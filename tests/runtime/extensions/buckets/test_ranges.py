@@ -22,7 +22,6 @@ from diamond.runtime.base.system import background, waits
 from diamond.runtime.cli.commands.tokenize import tokenize
 from diamond.runtime.core.checkpoints import CheckpointReader
 from diamond.runtime.core.checkpoints.data_checksums import ChecksumStore
-from diamond.runtime.core.data import old_formats
 from diamond.runtime.core.data.corpus import read_ahead, remote_shards
 from diamond.runtime.core.data.corpus.sequence import TokenSequence, TokenSpan
 from diamond.runtime.core.training.stop_requests import StopRequests
@@ -73,10 +72,10 @@ class Lab:
                 is_wide = kind == "mixed" and i > 1
                 self.put(f"t{i}.bin", tokens.astype("<u4" if is_wide else "<u2"))
 
-    def open(self, scheme=None, rules=old_formats.CURRENT, *, is_local=False):
+    def open(self, scheme=None, *, is_local=False):
         scheme = scheme or load()
         root = open_root(self.folder if is_local else URL, scheme, print)
-        return open_scheme_data(scheme, root, rules=rules)
+        return open_scheme_data(scheme, root)
 
 
 def draw(seed, highest=1000):
@@ -228,11 +227,10 @@ def test_a_store_opens_by_its_index_and_knows_its_objects(lab, tmp_path):
             resume()
 
 
-@pytest.mark.parametrize("case", ["old", "private", "text", "small"])
+@pytest.mark.parametrize("case", ["private", "text", "small"])
 def test_what_cannot_be_read_by_ranges_is_downloaded(lab, monkeypatch, case):
     lab.fill(2, "numpy", highest=9)
     scheme = load()
-    rules = old_formats.FORMAT_4 if case == "old" else old_formats.CURRENT
     if case == "private":
         save_tokenizer(lab.folder)
         lab.put("v.json", (lab.folder / "t.json").read_bytes())
@@ -242,7 +240,7 @@ def test_what_cannot_be_read_by_ranges_is_downloaded(lab, monkeypatch, case):
         scheme = load('files = "x.bin"')
     if case == "small":
         monkeypatch.setattr(data_cache, "MAX_DOWNLOADED_TOKEN_BYTES", 10_000)
-    data, local = (lab.open(scheme, rules, is_local=x) for x in (False, True))
+    data, local = (lab.open(scheme, is_local=x) for x in (False, True))
     lab.requests.clear()
     assert_same(data, local)
     assert (data.fingerprint, lab.requests) == (local.fingerprint, [])

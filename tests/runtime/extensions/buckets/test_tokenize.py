@@ -15,8 +15,8 @@ from diamond.runtime.assembly.run_storage import open_root
 from diamond.runtime.cli.commands.tokenize import tokenize
 from diamond.runtime.core.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.core.data.corpus import encoder, first_start, store, stream
-from diamond.runtime.core.data.old_formats import CURRENT
 from diamond.runtime.core.data.place import Place
+from diamond.runtime.core.data.rules import CURRENT
 from diamond.runtime.extensions.buckets import data_cache
 from diamond.runtime.failures import DataError, SetupError
 from tests.helpers.texts import list_tokens

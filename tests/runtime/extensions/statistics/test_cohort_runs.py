@@ -11,12 +11,12 @@ from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Components, Policy
 from diamond.runtime.assembly import loading
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.core.data.old_formats import FORMAT_2
 from diamond.runtime.core.data.sites.flow import read_flow
 from diamond.runtime.federation.coordinator import serve
 from diamond.runtime.federation.site import join
 from diamond.runtime.inference import prediction_files
 from diamond.runtime.tools.explanation.sections import explain_session
+from diamond.runtime.upgrade.runs import Origin
 from tests.helpers.cohorts import Tables, make_factor
 from tests.helpers.islands import fp64 as fp64
 from tests.helpers.passes import train
@@ -145,7 +145,7 @@ def test_an_older_run_keeps_its_columns(tables, tmp_path, monkeypatch, is_served
         result = study.train_again()
     else:
         with monkeypatch.context() as patch:
-            patch.setattr(loading, "read_rules", lambda *_: FORMAT_2)
+            patch.setattr(loading, "read_origin", lambda _: Origin(2))
             train(tmp_path, study.text, run)
         result = diamond.run(load_text(text)[0], run, tmp_path, progress=False)
     assert result.steps > 1

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from diamond import SchemeError
-from diamond.runtime.core.data.old_formats import FORMAT_2
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.core.data.sites.flow import check_flow
 from diamond.runtime.extensions.tables import open as table_open
 from diamond.runtime.extensions.tables.files import slabs
@@ -164,7 +164,7 @@ def test_rows_without_a_category_are_not_the_reference(tables):
     assert tables.open(settings).arrays["x"][:, 0].tolist() == [1, 2, 3]
     assert any(x.startswith("warning") and "1 in `c`" in x for x in tables.log)
     assert tables.open(f"{settings}; batch = 1", MLP).num_examples == 4
-    assert tables.open(settings, rules=FORMAT_2).num_examples == 4
+    assert tables.open(settings, rules=Rules(lacks_cohorts=True)).num_examples == 4
 
 
 @pytest.mark.parametrize("unit", [1, 0.001])
@@ -179,9 +179,9 @@ def test_weights_count_as_repeated_rows(tables, unit):
     assert (columns.features, columns.num_rows) == (("x", "c=in"), 45)
     assert columns.shifts[0] == pytest.approx(np.nanmean(repeated))
     assert columns.scales[0] == pytest.approx(np.nanstd(repeated))
-    assert tables.describe(settings, rules=FORMAT_2).shifts[0] == pytest.approx(
-        np.nanmean(x)
-    )
+    assert tables.describe(settings, rules=Rules(lacks_cohorts=True)).shifts[
+        0
+    ] == pytest.approx(np.nanmean(x))
 
 
 def test_a_constant_with_gaps_stays_constant(tables):

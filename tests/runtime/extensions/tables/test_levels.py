@@ -5,8 +5,8 @@ import pytest
 
 from diamond.dsl.vocabulary import Linear, Table
 from diamond.runtime.assembly.sources import open_data
-from diamond.runtime.core.data.old_formats import FORMAT_2
 from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.extensions.tables.scans import check_scan
 from diamond.runtime.failures import DataError
 from tests.helpers.cohorts import Tables, make_factor
@@ -30,9 +30,9 @@ def test_levels_have_a_stated_or_natural_order(tables, stated, order):
     assert tables.describe("categories = [c]" + levels).categories["c"] == names
     x = tables.open("categories = [c]" + levels).arrays["x"]
     np.testing.assert_array_equal(x, np.eye(len(names)))
-    assert tables.describe("categories = [c]", rules=FORMAT_2).categories["c"] == (
-        *sorted(names),
-    )
+    assert tables.describe(
+        "categories = [c]", rules=Rules(lacks_cohorts=True)
+    ).categories["c"] == (*sorted(names),)
 
 
 @pytest.mark.parametrize(
@@ -103,6 +103,5 @@ def test_an_empty_list_of_inputs_means_none(tables):
     assert open_data(config, ReadOptions(tables.folder, model=Linear())).arrays[
         "x"
     ].shape == (2, 0)
-    assert tables.describe("inputs = []", rules=FORMAT_2).features == ("x", "c")
     assert tables.describe("inputs = []; batch = 2", "mlp { }").features == ("x", "c")
     assert [warning.code for warning in tables.warnings] == ["D181"]

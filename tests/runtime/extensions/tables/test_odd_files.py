@@ -13,16 +13,18 @@ from diamond.dsl.vocabulary.site_data import SiteCode, SiteColumn, SiteData
 from diamond.dsl.vocabulary.transforms import Bands
 from diamond.runtime.assembly.loading import collect_inputs
 from diamond.runtime.base.storage.run_layout import RunDirectory
-from diamond.runtime.core.data.old_formats import FORMAT_3, find_rules
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.core.data.sites.doubts import refuse_grave_doubts
 from diamond.runtime.extensions.statistics.regressions.design import Design
 from diamond.runtime.extensions.tables.description import apply_description
 from diamond.runtime.extensions.tables.files import foreign, foreign_process
 from diamond.runtime.extensions.tables.files.reading import Reading, open_new_rows
 from diamond.runtime.failures import DataError
+from diamond.runtime.upgrade.runs import read_origin
 from tests.helpers.cohorts import Tables
 from tests.runtime.extensions.tables.test_foreign import read, write, write_sheets
 
+FORMAT_3 = Rules(began_in=3, misreads_cells=True)
 X = np.random.default_rng(0).normal(60, 9, 40).round()
 Y = np.random.default_rng(1).exponential(700, 40).round() + 1
 SURVIVAL = "inputs = [x]; event = e; "
@@ -171,7 +173,7 @@ def test_a_run_that_began_with_a_closing_row_remembers_to_keep_it(tables):
     # The checkpoints of format 3 are gone, so only `inputs.json` tells of it.
     run = RunDirectory(tables.folder)
     run.write_inputs(collect_inputs(tables.scheme, data, FORMAT_3))
-    rules = find_rules(run.find_old_format())
+    rules = read_origin(run.path).choose_rules(tables.scheme)
     assert len(tables.open("inputs = [x]", rules=rules).arrays["x"]) == 41
 
 

@@ -12,7 +12,7 @@ from diamond.dsl.vocabulary import Policy
 from diamond.dsl.vocabulary.site_data import SiteCode, SiteColumn, SiteData
 from diamond.runtime.assembly.data import open_scheme_data
 from diamond.runtime.assembly.loading import collect_inputs
-from diamond.runtime.core.data.old_formats import CURRENT
+from diamond.runtime.core.data.rules import CURRENT
 from diamond.runtime.core.data.sites.summaries import check_summary
 from diamond.runtime.extensions.policy import describe_statistics
 from diamond.runtime.extensions.tables.scans import check_scan, to_scan

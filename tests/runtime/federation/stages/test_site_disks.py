@@ -16,7 +16,7 @@ STATE = {"x": np.zeros(25, np.float32)}
 @pytest.fixture
 def open_site(tmp_path, monkeypatch):
     def open_store(warn=print, keep=None, steps=9):
-        data = SimpleNamespace(files=(), merged=(), digests={}, legacy_digest=None)
+        data = SimpleNamespace(files=(), merged=(), digests={})
         store = RunStore(RunDirectory(tmp_path), data, warn=warn)
         scheme = SimpleNamespace(train=SimpleNamespace(keep=keep, steps=steps))
         program = SimpleNamespace(abstract_state=STATE, init=dict)

@@ -12,7 +12,6 @@ from diamond.runtime.core.data import DataError
 from diamond.runtime.core.data.corpus import documents, encoder, first_start
 from diamond.runtime.core.data.corpus.open import open_text
 from diamond.runtime.core.data.corpus.sources import make_encoder
-from diamond.runtime.core.data.old_formats import CURRENT, FORMAT_4
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.readers import records
 from tests.helpers.texts import list_tokens
@@ -36,11 +35,11 @@ def to_lines(*texts):
     return "".join(json.dumps({"text": text}) + "\n" for text in texts)
 
 
-def read(root, template="^ $A", rules=CURRENT, separator="|", **settings):
+def read(root, template="^ $A", separator="|", **settings):
     """Returns the decoded corpus, whether it is masked, and the notes."""
     tokenizer, notes = save_tokenizer(root, template), []
     config = Text(1, "d*", "t.json", separator, held_out=0, **settings)
-    data = open_text(config, ReadOptions(root, log=notes.append, rules=rules), 2)
+    data = open_text(config, ReadOptions(root, log=notes.append), 2)
     text = tokenizer.decode(list_tokens(data), skip_special_tokens=False)
     return text, data.separator is not None, "\n".join(notes)
 
@@ -53,9 +52,8 @@ def read(root, template="^ $A", rules=CURRENT, separator="|", **settings):
         ({"template": "$A ~"}, "a|^b|long\ntext||"),
         ({"template": "| $A"}, "a|^b|long\ntext||"),
         ({"separator": None}, "^a\n\n^b\n\n^long\ntext"),
-        ({"rules": FORMAT_4}, "a|^b|long\ntext||"),
     ],
-    ids=range(6),
+    ids=range(5),
 )
 def test_a_document_begins_as_its_tokenizer_begins_it(
     tmp_path, monkeypatch, settings, expected
@@ -87,7 +85,6 @@ def test_a_mention_of_the_separator_leaves_the_masks(tmp_path, suffix):
         (tmp_path / f"d{number}.{suffix}").write_text(contents)
     _, is_masked, notes = read(tmp_path)
     assert is_masked and "d0." in notes and "within 1 document" in notes
-    assert not read(tmp_path, rules=FORMAT_4)[1]
 
 
 @pytest.mark.parametrize("filling", ["word ", 'é"\\', "a line, and its end\n"])
@@ -118,8 +115,6 @@ def test_a_long_record_reaches_the_tokenizer_in_parts(tmp_path, monkeypatch):
     (tmp_path / "d.jsonl").write_text(to_lines("one two 語語語語"))
     assert read(tmp_path)[0] == "^one two 語語語語|"
     assert seen == ["one", " two", " 語語", "語語"]
-    read(tmp_path, rules=FORMAT_4)
-    assert seen[4:] == ["one two 語語語語"]
 
 
 def test_a_long_start_is_announced_once(tmp_path, monkeypatch):

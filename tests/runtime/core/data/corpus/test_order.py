@@ -16,20 +16,20 @@ from diamond.dsl.load import load_text
 from diamond.runtime.core.checkpoints.compatibility import check_identity
 from diamond.runtime.core.checkpoints.identity import describe_run
 from diamond.runtime.core.data import DataError
+from diamond.runtime.core.data.corpus import stream
 from diamond.runtime.core.data.corpus.open import open_text
 from diamond.runtime.core.data.corpus.order import Mixture
 from diamond.runtime.core.data.corpus.stream import PAGE, Stream
 from diamond.runtime.core.data.explain import describe_corpus
-from diamond.runtime.core.data.old_formats import FORMAT_3, FORMAT_3_MARKER
 from diamond.runtime.core.data.options import ReadOptions
-from diamond.runtime.core.data.sampling import draw_bits
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.failures import SetupError
 from diamond.runtime.federation.spec.summaries import summarize
 
 
 def mix(sources, context, batch_size, seed):
     """Returns the order without blocks, given each source's size and weight."""
-    streams = [Stream(k, n, context, seed, False) for k, (n, _) in sources.items()]
+    streams = [Stream(k, n, context, seed) for k, (n, _) in sources.items()]
     return Mixture(
         streams, [weight for _, weight in sources.values()], batch_size, seed
     )
@@ -55,8 +55,9 @@ def test_an_epoch_predicts_each_token_once(num_windows):
         assert len({np.median(starts % 4) for starts in epochs}) > 1
 
 
-def test_a_huge_corpus_is_shuffled_at_once_and_as_it_always_was():
+def test_a_huge_corpus_is_shuffled_at_once_and_as_it_always_was(monkeypatch):
     size = 2**45
+    monkeypatch.setattr(stream, "MAX_SMALL_TOKENS", size)
     order = mix({"web": (size, 1.0)}, 2048, 4096, seed=0)
     starts = order.find_windows(10**6)[1]
     assert len(np.unique(starts)) == 4096
@@ -211,17 +212,6 @@ def test_unusable_sources_are_refused(old, new, message):
         load_text(MIXTURE.replace(old, new))
 
 
-def test_a_run_that_has_begun_keeps_its_windows_and_its_digest(tmp_path):
-    text = b"".join(b'{"text": "%d"}\n' % number for number in range(99))
-    (tmp_path / "a.jsonl").write_bytes(text)
-    options = ReadOptions(tmp_path, seed=5, rules=FORMAT_3)
-    data = open_text(Text(3, "a.jsonl", held_out=0), options, 8)
-    starts = (draw_bits(5, 7, 3) % (len(text) - 8)).tolist()
-    assert data.batch_at(7)["x"].tolist() == [[*text[i : i + 8]] for i in starts]
-    assert [*data.fingerprint.digests.values()] == [hashlib.sha256(text).hexdigest()]
-    assert data.fingerprint.preprocessing == FORMAT_3_MARKER
-
-
 def test_no_source_trains_on_what_another_holds_out(root):
     sources = TextSource("all", "*.txt"), TextSource("best", "a.txt")
     with pytest.raises(DataError, match=r"a\.txt is in two sources"):
@@ -231,6 +221,6 @@ def test_no_source_trains_on_what_another_holds_out(root):
 
 def test_the_site_of_a_run_that_has_begun_describes_its_data_as_before(root):
     scheme = diamond.Scheme("a", diamond.Transformer(), Text(2, "a.txt"))
-    data = open_text(scheme.data, ReadOptions(root, rules=FORMAT_3), 8)
+    data = open_text(scheme.data, ReadOptions(root, rules=Rules(began_in=3)), 8)
     digest = summarize(scheme, data, 0)["preprocessing"]
     assert digest == hashlib.sha256(b"{}").hexdigest()

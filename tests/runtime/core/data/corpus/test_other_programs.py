@@ -11,7 +11,6 @@ import tokenizers
 from diamond import Text
 from diamond.runtime.core.data import DataError
 from diamond.runtime.core.data.corpus.open import open_text
-from diamond.runtime.core.data.old_formats import find_rules
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.paths import find_files
 from diamond.runtime.core.data.readers.streams import open_stream
@@ -29,8 +28,8 @@ def read(tmp_path):
     model = tokenizers.models.WordLevel(words, unk_token="a")
     tokenizers.Tokenizer(model).save(str(tmp_path / "t.json"))
 
-    def read(files, log=print, old_format=None, **settings):
-        options = ReadOptions(tmp_path, log=log, rules=find_rules(old_format))
+    def read(files, log=print, **settings):
+        options = ReadOptions(tmp_path, log=log)
         return open_text(Text(2, files, held_out=0, **settings), options, 8)
 
     return read
@@ -61,7 +60,6 @@ def test_datatrove_s_tokens_have_the_width_of_their_metadata(
     (tmp_path / "a.ds.metadata").write_text(f"{name}\n{len(ENDED)}\n0.2 kT")
     data = read("a.*", separator=END)
     assert (list_tokens(data), data.separator) == (ENDED, END)
-    assert len(list_tokens(read("a.ds", old_format=4))) == width * len(ENDED)
     np.array(ENDED[1:], f"<u{width}").tofile(tmp_path / "a.ds")
     with pytest.raises(DataError, match="copy it again"):
         read("a.ds")
@@ -73,7 +71,6 @@ def test_a_saved_data_set_is_read_once(tmp_path, read, files):
         write_arrow(tmp_path / f"saved/{name}.arrow", text=["one page"] * 3)
     (tmp_path / "saved/state.json").write_text("{}")
     assert bytes(list_tokens(read(files))) == b"one page\n\n" * 3
-    assert len(list_tokens(read("saved/*.arrow", old_format=4))) == 60
 
 
 def test_a_column_of_tokens_gets_the_end_tokens_that_it_lacks(tmp_path, read):
@@ -91,7 +88,6 @@ def test_a_column_of_tokens_gets_the_end_tokens_that_it_lacks(tmp_path, read):
 def test_megatron_s_documents_get_an_end_token_only_if_they_have_none(tmp_path, read):
     write_megatron(tmp_path, DOCUMENTS)
     assert list_tokens(read("a", **KNOWN)) == ENDED
-    assert END not in list_tokens(read("a.bin", old_format=4, **KNOWN))
     write_megatron(tmp_path, [[*x, 5] for x in DOCUMENTS])
     notes = []
     assert END not in list_tokens(read("a", notes.append, **KNOWN))

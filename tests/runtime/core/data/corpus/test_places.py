@@ -7,9 +7,8 @@ import pytest
 
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.data import open_scheme_data
-from diamond.runtime.core.data.corpus import stream
-from diamond.runtime.core.data.old_formats import CURRENT, FORMAT_4
 from diamond.runtime.core.data.place import Place, parse_sizes
+from diamond.runtime.core.data.rules import CURRENT
 from diamond.runtime.core.training.saving.places import describe_place, measure_batch
 
 MIXED = (
@@ -114,17 +113,6 @@ def test_a_corrected_text_is_warned_of_and_does_not_start_over(reader):
     np.save(reader.root / "m.npy", np.append(7, np.arange(1, 1601)))
     reader.read(5, 8)
     assert reader.is_warned and len({*reader.tokens}) > 640 - 8
-
-
-def test_a_run_of_format_4_never_gets_blocks(reader, monkeypatch):
-    def read(rules):
-        return open_scheme_data(scheme, reader.root, rules=rules).batch_at(3)["x"]
-
-    np.save(reader.root / "n.npy", np.arange(801))
-    scheme, _ = load_text(f"data text {{ {MIXED.format(1)}; context = 8 }}")
-    expected = read(CURRENT).tolist()
-    monkeypatch.setattr(stream, "MAX_SMALL_TOKENS", 100)
-    assert read(FORMAT_4).tolist() == expected != read(CURRENT).tolist()
 
 
 def test_a_whole_epoch_of_another_text_follows(reader):

@@ -12,7 +12,6 @@ import tokenizers
 from diamond.dsl.vocabulary import Scheme, Text, Transformer
 from diamond.runtime.assembly.sources import open_data
 from diamond.runtime.core.data import DataError
-from diamond.runtime.core.data.old_formats import FORMAT_1, FORMAT_3
 from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.texts import list_tokens
@@ -83,18 +82,16 @@ def test_a_tokenizer_that_truncates_and_pads_loses_nothing(root: Path) -> None:
     assert list_tokens(opened(root)) == whole
 
 
-@pytest.mark.parametrize("size", ["old_runs.PART_BYTES", "documents.PASSAGE_BYTES"])
 def test_no_character_is_cut_in_two(
-    root: Path, monkeypatch: pytest.MonkeyPatch, size: str
+    root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(f"diamond.runtime.core.data.corpus.{size}", 8)
+    monkeypatch.setattr("diamond.runtime.core.data.corpus.documents.PASSAGE_BYTES", 8)
     model = tokenizers.models.BPE(
         {"<eos>": 0, "<unk>": 1, "語": 2}, [], unk_token="<unk>"
     )
     tokenizers.Tokenizer(model).save(str(root / "t.json"))
     (root / "1.txt").write_text("語" * 20, encoding="utf-8")
-    data = open_data(TERM, ReadOptions(root, model=MODEL, rules=FORMAT_3))
-    assert list_tokens(data)[:21] == list_tokens(opened(root))[:21] == [2] * 20 + [0]
+    assert list_tokens(opened(root))[:21] == [2] * 20 + [0]
 
 
 def test_a_separator_amid_a_file_cuts_nothing_unless_it_is_meant(root: Path) -> None:
@@ -113,9 +110,3 @@ def test_a_separator_amid_a_file_cuts_nothing_unless_it_is_meant(root: Path) -> 
     assert list_tokens(meant)[-4:] == [2, 0, 3, 0]
     assert meant.separator == 0
     assert list_tokens(uncut) == list_tokens(meant)
-    warnings: list[str] = []
-    old = open_data(
-        TERM, ReadOptions(root, model=MODEL, log=warnings.append, rules=FORMAT_1)
-    )
-    assert list_tokens(old) == list_tokens(meant)
-    assert old.separator == 0 and "attention is cut" in warnings[0]

@@ -11,8 +11,6 @@ import diamond
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.base.system.notes import WarningNote
-from diamond.runtime.core.data.dataset import CONTENTS_KEY
-from diamond.runtime.core.data.old_formats import FORMAT_3
 from diamond.runtime.extensions.external_models.chats import sandbox
 from diamond.runtime.failures import DataError
 from tests.helpers.chats import (
@@ -55,7 +53,7 @@ def arrange(template, turns):
     """Returns the learned texts and the findings, without a process or a tokenizer."""
     answers = [i for i, turn in enumerate(turns) if turn["role"] == "assistant"]
     renderer = sandbox.Renderer([template] * 2, {}, ["<end>"])
-    sequences, findings = renderer.arrange(turns, None, answers, True, False)
+    sequences, findings = renderer.arrange(turns, None, answers, True)
     return [text[a:b] for text, spans in sequences for a, b in spans], findings
 
 
@@ -246,7 +244,7 @@ def test_arguments_become_text_for_a_template_that_needs_it():
 def test_a_developer_becomes_the_system_where_it_is_not_written(start, role):
     turns = [{"role": "developer", "content": "d"}, *QA]
     renderer = sandbox.Renderer([start + TURNS] * 2, {}, ["<end>"])
-    [(text, _)], findings = renderer.arrange(turns, None, [2], True, False)
+    [(text, _)], findings = renderer.arrange(turns, None, [2], True)
     assert text.startswith(f"<go>{role}\nd<end>")
     assert not findings
 
@@ -255,22 +253,3 @@ def test_only_the_last_answer_is_learned_in_rows_of_the_model_s_length(open_chat
     chats = [make_turns("q", "a", "p", "b" * 600)]
     data = open_chats(chats, data="answers = last", context=1024)
     assert list_answers(data) == ["b" * 600 + "<end>"]
-
-
-def test_a_run_of_format_3_keeps_its_tokens(open_chats, notes):
-    template = "{{ on }}" + NESTS.replace("m.content", STRIPPED)
-    chats = [THOUGHTS, make_calls("I look.", "7"), {"prompt": "", "completion": ""}]
-    chats += [[{"role": "developer", "content": "d"}, QA[0], QA[1] | {"masked": True}]]
-    chats += [{"messages": QA, "label": False, "chat_template_kwargs": {"on": 1}}]
-    chats += [make_turns("q", [{"type": "thinking", "text": "r" * 600}])]
-    former = "held_out = 25 %; long = cut; split = position; max_lost = 100 %"
-    settings = chats * 2, template, former, 1024
-    new = open_chats(*settings)  # The cache of this reading must not be used.
-    data = open_chats(*settings, rules=FORMAT_3)
-    # The release that wrote format 3 has computed this digest.
-    assert data.fingerprint.digests == {CONTENTS_KEY: "2d20bbaeb077b525"}
-    assert data.fingerprint.preprocessing == new.fingerprint.preprocessing | {
-        "format": 3
-    }
-    for fault in ("reasoning", "a tool's result", "'label', 'masked'", "are longer"):
-        assert fault in str(list_warnings(notes))

@@ -13,18 +13,17 @@ from diamond.dsl.vocabulary.external_models.hugging_face import (
     build_config,
     parse_settings,
 )
-from diamond.runtime.assembly.loading import keep_old_scheme
 from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors
 from diamond.runtime.cli.command import diamondc
 from diamond.runtime.cli.guard import run_guarded
-from diamond.runtime.core.data.old_formats import FORMAT_1
-from diamond.runtime.core.data.options import ReadOptions
+from diamond.runtime.core.data.rules import Rules
 from diamond.runtime.core.models import functionalize, make_module_factory
 from diamond.runtime.extensions.external_models.pretrained.hugging_face import (
     from_hugging_face,
     write_hugging_face,
 )
 from diamond.runtime.failures import DataError
+from diamond.runtime.upgrade.configs import keep_misread_model
 from tests.helpers.model_folders import LLAMA, make_tensors, write_folder
 
 LINEAR = {"rope_type": "linear", "factor": 4.0}
@@ -179,10 +178,10 @@ def test_a_run_of_format_1_keeps_its_model(tmp_path) -> None:
     train = diamond.Train(pretrained="base")
     scheme = diamond.Scheme("a", diamond.read_transformer(folder), None, train)
     warnings = []
-    assert keep_old_scheme(scheme, ReadOptions(tmp_path, log=warnings.append)) == scheme
-    options = ReadOptions(tmp_path, log=warnings.append, rules=FORMAT_1)
-    old = keep_old_scheme(scheme, options).model
-    tensors = from_hugging_face(old, folder, read_tensors(folder), FORMAT_1)
+    old = keep_misread_model(scheme, tmp_path, warnings.append).model
+    tensors = from_hugging_face(
+        old, folder, read_tensors(folder), Rules(misreads_configs=True)
+    )
     assert old == replace(scheme.model, window=None, rope_theta=50.0, rope_scaling=None)
     [warning] = warnings
     assert "`rope_scaling`" in warning

@@ -10,6 +10,17 @@ import contextlib
 from pathlib import Path
 
 from diamond.runtime.base.storage.caches import rule, seals
+from diamond.runtime.core.data.dataset import Framing
+
+
+def find_former_copy(
+    root: Path, version: int, framing: Framing, stamps: dict[Path, rule.Stamp]
+) -> Path:
+    """Returns the path at which release 0.4.0 has cached these images."""
+    sources = [(str(path), x.size, x.mtime_ns) for path, x in stamps.items()]
+    form = framing.size if framing == Framing(framing.size) else framing
+    key = seals.make_cache_key(repr((version, form, sources)).encode())
+    return root / rule.CACHE_DIR / f"{key}.npy"
 
 
 def inherit_time(copy: Path, former: Path) -> None:
