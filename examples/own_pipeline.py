@@ -1,7 +1,7 @@
 """Pipeline parallelism for a user-defined model.
 
-`pipeline` splits a module that consists of `embed`, a list `blocks` of identically
-structured modules, and `head`. Here two sites each hold one replica in four stages,
+`pipeline` cuts a model between its blocks, which are its repeated layers with equal
+shapes, whatever their names. Here two sites each hold one replica in four stages,
 with one block per stage, and synchronize in 8-bit integers every ten steps. The same
 model is also trained in a single stage, and the losses agree up to rounding.
 

@@ -69,7 +69,6 @@ class LoopSettings(NamedTuple):
             forces the loop.
         replace_blocks: Takes the place of all blocks. It gets the first of them as a
             function, and its input.
-        compares_blocks: Whether to verify that all blocks compute one function.
         block_index: The block for which `replace_blocks` calls its function. It may be
             traced, and matters only to bottlenecks and to PyTorch's models.
         folds_encoder: Whether that block's last product may be merged with the encoder
@@ -87,7 +86,6 @@ class LoopSettings(NamedTuple):
     is_enabled: bool = True
     make_feed: Callable[[Sequence[Tree]], BlockFeed] | None = None
     replace_blocks: Callable[[Any, Tree], Tree] | None = None
-    compares_blocks: bool = False
     block_index: Any = 0
     folds_encoder: bool = False
     marks_blocks: bool = False

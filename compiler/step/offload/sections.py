@@ -34,8 +34,13 @@ from diamond.compiler.step.task import Batch, Params, make_zeros
 from diamond.dsl.legality.parallelism.pipeline_module import HostObstacle
 
 Tree = Any
+Select = Callable[[Tree], Tree]
 _ENTRY, _EXIT = "diamond.entry", "diamond.exit"
 _BEFORE, _BLOCK, _AFTER = range(3)
+
+
+def _select_all(result: Tree) -> Tree:
+    return result
 
 
 class NoSectionsError(ValueError):
@@ -44,7 +49,7 @@ class NoSectionsError(ValueError):
     def __init__(self, reason: str) -> None:
         self.reason = reason
         super().__init__(
-            "`offload = parameters` runs one program for each of the model's `blocks` "
+            "`offload = parameters` runs one program for each of the model's blocks "
             f"in turn, but {reason}; support for this is not built yet: use "
             "`offload = optimizer`"
         )
@@ -99,16 +104,21 @@ class Sections:
         """
         return self._call(layers, x, None, batch, index, kind)(_BLOCK)
 
-    def head(self, layers: Params, x: Tree, batch: Batch) -> Any:
-        """Returns the result of `function`, given the output of the last block."""
-        return self._call(layers, None, x, batch, self.any_index)(_AFTER)
+    def head(
+        self, layers: Params, x: Tree, batch: Batch, select: Select = _select_all
+    ) -> Any:
+        """Returns the result of `function`, given the output of the last block.
 
-    def check(self, batch: Any) -> None:
+        Only the part of that tree which `select` returns is computed.
+        """
+        return self._call(layers, None, x, batch, self.any_index)(_AFTER, select)
+
+    def check(self, batch: Any, select: Select = _select_all) -> None:
         """Raises `ValueError` unless running the sections in turn computes `function`.
 
         The sections would compute something else if code outside the blocks read the
         blocks' parameters, or if the last block's output were fed into the blocks
-        again.
+        again. `select` returns the part of the result that must not read them.
         """
         x = jax.eval_shape(self.embed, {}, None, batch)
 
@@ -116,7 +126,7 @@ class Sections:
             index = self.any_index
             own = self._call({BLOCKS: given[BLOCKS]}, None, None, batch, index)
             again = self._call({}, None, given[_EXIT], batch, index)
-            return own(_BEFORE), own(_AFTER), again(_BEFORE), again(_BLOCK)
+            return own(_BEFORE), own(_AFTER, select), again(_BEFORE), again(_BLOCK)
 
         blocks = self._shapes[BLOCKS]
         if not (mesh := jax.sharding.get_abstract_mesh()).axis_names:
@@ -134,7 +144,7 @@ class Sections:
         batch: Batch,
         index: Any,
         kind: Any = None,
-    ) -> Callable[[int], Any]:
+    ) -> Callable[..., Any]:
         """Traces the function, and returns a way to compute the result of any section.
 
         Those are the first block's input, a block's output, and the function's result.
@@ -161,8 +171,10 @@ class Sections:
         reached = [cut.invars[0] for cut in cuts]
         code = [e for e in jaxpr.eqns if e.params.get("name") not in names]
 
-        def compute(section: int) -> Any:
-            results = (reached[:count], reached[count:], jaxpr.outvars)[section]
+        def compute(section: int, select: Select = _select_all) -> Any:
+            whole = jax.tree.unflatten(jax.tree.structure(shapes), jaxpr.outvars)
+            selected, structure = jax.tree.flatten(select(whole))
+            results = (reached[:count], reached[count:], selected)[section]
             opened: Any = SimpleNamespace(
                 constvars=jaxpr.constvars,
                 invars=[*jaxpr.invars, *(cut.outvars[0] for cut in cuts)],
@@ -171,7 +183,7 @@ class Sections:
             )
             values = run_jaxpr(opened, arguments)
             if section == _AFTER:
-                return jax.tree.unflatten(jax.tree.structure(shapes), values)
+                return jax.tree.unflatten(structure, values)
             return [jnp.squeeze(x, -1) for x in values]
 
         return compute

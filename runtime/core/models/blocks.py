@@ -1,14 +1,12 @@
 """Applies a model's `blocks`: unrolled or in a loop, and rematerialized.
 
-The built-in transformers and PyTorch's models call `apply_blocks`. A user's list named
-`blocks` has a `for` of its own, which `intercept_blocks` leads to the same function.
-All other blocks are found in the model's trace (`traced_blocks.py`).
+The built-in transformers and PyTorch's models call `apply_blocks`. The blocks of any
+other model are found in its trace (`traced_blocks.py`).
 """
 
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any
 
@@ -22,14 +20,12 @@ from diamond.compiler.parallelism.layers.block_loop import (
     get_loop_settings,
     is_looped,
     make_feed,
-    mark_block,
     scan_blocks,
     stack_blocks,
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.runtime.core.models.layers import read_stored
-from diamond.runtime.core.models.sharded_layers import derive_class
 from diamond.runtime.core.models.variables import Path, nest_by_strings, stringify_path
 
 Tree = Any
@@ -202,120 +198,8 @@ def _get_types(tree: Tree) -> Tree:
 
 
 def locate_blocks(module: Any) -> tuple[str, int]:
-    """Returns the path and the number of a module's blocks, which is 0 without any.
+    """Returns the path and the number of the blocks that a module gives `apply_blocks`.
 
-    They are its list of modules `blocks`, unless it has a method of this name.
+    The number is 0 for a module that does not call that function.
     """
-    if hasattr(module, "locate_blocks"):
-        return module.locate_blocks()  # type: ignore[no-any-return]
-    blocks = getattr(module, "blocks", None)
-    if not isinstance(blocks, nnx.List | list | tuple):
-        return BLOCKS, 0
-    are_modules = all(isinstance(b, nnx.Module) and callable(b) for b in blocks)
-    return BLOCKS, len(blocks) * are_modules
-
-
-def intercept_blocks(module: Any, remat: str, are_chained: bool) -> Any:
-    """Takes over the calls of a rebuilt module's blocks, in place.
-
-    If they `are_chained`, the call of the last block applies them all, and the others
-    return a `_Pending`. That is no array, so a model which reads it fails to trace.
-    """
-    if getattr(module, "calls_apply_blocks", False):
-        module.remat = remat
-        return module
-    route = _Route(module, remat, are_chained)
-    for block in module.blocks:
-        if not hasattr(block, "to_nnx__route"):  # A block may stand there twice.
-            # `ToNNX` takes an attribute without this prefix for a variable of Linen.
-            block.to_nnx__route = route
-            object.__setattr__(block, "__class__", _intercept_class(block.__class__))
-    return module
-
-
-@dataclass(eq=False)
-class _Pending:
-    """Stands for the output of `blocks`, which have yet to be applied to `x`."""
-
-    blocks: list[Any]
-    x: Tree
-    arguments: Tree
-    traced: Any
-
-
-@dataclass(eq=False, repr=False)
-class _Route:
-    """The arguments of `intercept_blocks`, which each of the blocks holds."""
-
-    module: Any
-    remat: str
-    are_chained: bool
-    last: int = -1  # This is the index of the block that was marked last.
-
-    def apply(self, block: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        """Stands in for `block(*args, **kwargs)`, whose first argument is its input."""
-        name = None if args else next(iter(kwargs))
-        x = args[0] if name is None else kwargs.pop(name)
-        others: Any = dict(enumerate(args[1:])) | kwargs
-
-        def call(block: Any, x: Tree, nodes: Tree = ()) -> Tree:
-            given = others | dict(nodes)
-            rest = [given.pop(index) for index in range(len(args) - 1)]
-            run = functools.partial(block.__class__.__base__.__call__, block)
-            return run(x, *rest, **given) if name is None else run(**{name: x}, **given)
-
-        if get_loop_settings().marks_blocks:
-            # A block that stands in the list twice takes its places in turn.
-            places = [i for i, each in enumerate(self.module.blocks) if each is block]
-            self.last = next((i for i in places if i > self.last), places[0])
-            with mark_block(self.last):
-                return call(block, x)
-        if not self.are_chained:
-            # The block may update such an argument as `nnx.Rngs`.
-            keys = [key for key, value in others.items() if _is_node(value)]
-            return _apply_block(
-                [block, *map(others.get, keys)],
-                lambda nodes, x: call(nodes[0], x, zip(keys, nodes[1:], strict=True)),
-                x,
-                self.remat,
-            )
-        before = x if isinstance(x, _Pending) else None
-        blocks, x = ([*before.blocks, block], before.x) if before else ([block], x)
-        arguments, traced = jax.tree.leaves((args[1:], kwargs), _is_node), []
-        if get_loop_settings().compares_blocks:
-            # Only a trace of each call shows a closure or a counter that has changed.
-            graph, variables, *constants = nnx.split(block, nnx.Variable, ...)
-            closed = jax.make_jaxpr(
-                lambda own, x: call(nnx.merge(graph, own, *constants, copy=True), x)
-            )(variables, x)
-            traced = [str(closed.jaxpr), *closed.consts]
-            if before and not _are_same(before.arguments, arguments):
-                raise NoLoopError("they get different arguments beside their input")
-            if before and not _are_same(before.traced, traced):
-                index = len(before.blocks)
-                raise NoLoopError(
-                    f"block {index} computes another function than block 0"
-                )
-        if len(blocks) < len(self.module.blocks):
-            return _Pending(blocks, x, arguments, traced)
-        return apply_blocks(self.module, blocks, call, x, self.remat)
-
-
-def _are_same(ours: list[Any], theirs: list[Any]) -> bool:
-    """Compares traced values by their identity, and all others by their value."""
-    return len(ours) == len(theirs) and all(
-        a is b or (not isinstance(a, jax.core.Tracer) and np.array_equal(a, b))
-        for a, b in zip(ours, theirs, strict=True)
-    )
-
-
-def _is_node(value: Any) -> bool:
-    return isinstance(value, nnx.Pytree | nnx.Variable)
-
-
-@functools.cache
-def _intercept_class(cls: type) -> type:
-    def call(self: Any, *args: Any, **kwargs: Any) -> Any:
-        return self.to_nnx__route.apply(self, args, kwargs)
-
-    return derive_class(cls, (cls,), {"__call__": call})
+    return module.locate_blocks() if hasattr(module, "locate_blocks") else (BLOCKS, 0)

@@ -1,6 +1,6 @@
 """Evaluates a trace again, with its blocks recomputed, looped or replaced.
 
-This does for any model what `apply_blocks` does for a list of modules. The function of
+This does for any model what `apply_blocks` does for a built-in one. The function of
 the model, such as its loss, is traced as it is written. Its equations then run again,
 except that each chain of blocks (`block_chains.py`) goes where the `LoopSettings` say.
 All code before, between and after the blocks stays as it is.
@@ -27,10 +27,12 @@ from diamond.compiler.parallelism.layers.block_loop import (
     get_loop_settings,
     is_looped,
     make_feed,
+    mark_block,
     scan_blocks,
     stack_blocks,
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
+from diamond.compiler.parallelism.rows import RowSubset
 from diamond.compiler.parallelism.stages.block_paths import BlockParameter, Keys
 from diamond.compiler.step.offload.sections import NoSectionsError
 from diamond.compiler.step.task import Params, gather_batch
@@ -86,7 +88,15 @@ class TracedBlocks:
         settings = get_loop_settings()
         is_supplied = bool(settings.make_feed or settings.replace_blocks)
         has_products = self.products != "none" and get_mode() == Mode.TRAINING
-        if not (is_supplied or has_products) and self.remat == "none":
+        arrays = flatten_mapping(params).values()
+        # Outside a trace, a loop would be compiled anew in every call.
+        is_traced = any(isinstance(x, jax.core.Tracer) for x in arrays)
+        is_deep = is_looped(self.length, self.remat) and not self.is_scanned
+        has_loop = is_deep and is_traced and settings.is_enabled
+        is_changed = is_supplied or has_products or has_loop or settings.marks_blocks
+        # Another trace would hide the look-ups from a table that only records them.
+        is_recorded = any(isinstance(x, RowSubset) and x.on_lookup for x in arrays)
+        if is_recorded or not (is_changed or self.remat != "none"):
             return function(model, params, *args)
         bound = functools.partial(function, model)
         traced = trace_function(bound, self.names, params, *args)
@@ -97,7 +107,7 @@ class TracedBlocks:
             trace, chains = self.find_chains(traced)
         else:
             trace = WeightTrace(traced, self.layers, opens_scans=True)
-            if settings.is_enabled and is_looped(self.length, self.remat):
+            if has_loop and not settings.marks_blocks:
                 with contextlib.suppress(NoLoopError):
                     chains = self._list_unrolled(trace)
         outputs = _Replay(self, trace, traced, settings).run(chains)
@@ -167,7 +177,12 @@ class _Replay:
         self._remat, self._example = blocks.remat, trace.values[traced.data[-1]]
         self._spans: dict[int, int] = {}
         self._scans: dict[int, Chain] = {}
-        if self._remat != "none":
+        if settings.marks_blocks:
+            # A later run is code after the blocks, which reads their parameters.
+            order = [run.layer for run in trace.runs]
+            count = len(order) - order[::-1].index(max(order)) if order else 0
+            self._spans = {at: n for at, n in _find_spans(trace).items() if n < count}
+        elif self._remat != "none":
             self._spans = _find_spans(trace)
             scans = iter_scanned(trace, ())
             self._scans = {trace.makers[next(iter(x.outputs))]: x for x in scans}
@@ -190,6 +205,10 @@ class _Replay:
         missing = trace.find_needed(atoms, values).difference(values)
         positions = sorted({trace.makers[x] for x in missing})
         for span, group in itertools.groupby(positions, self._find_span):
+            if span is not None and self._settings.marks_blocks:
+                with mark_block(trace.runs[span].layer):
+                    run_equations([trace.equations[at] for at in group], values)
+                continue
             if span is not None:
                 self._recompute([*group])
                 continue

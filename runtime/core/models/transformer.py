@@ -223,8 +223,6 @@ class TransformerModule(nnx.Module):
         make_block: Builds one block from `config` and `axes`.
     """
 
-    calls_apply_blocks = True
-
     def __init__(
         self,
         config: Transformer,
@@ -265,6 +263,10 @@ class TransformerModule(nnx.Module):
             self.head = make_head(
                 width, vocab_size, ("embed", "vocab"), axes, use_bias=False
             )
+
+    def locate_blocks(self) -> tuple[str, int]:
+        """Returns the path and the number of the blocks, which `apply_blocks` gets."""
+        return "blocks", len(self.blocks)
 
     def embed_tokens(self, tokens: jax.Array) -> jax.Array:
         """Maps tokens `[examples, tokens]` to `[examples, tokens, width]`."""

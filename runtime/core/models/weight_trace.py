@@ -26,6 +26,7 @@ from diamond.compiler.backend.compat import (
     is_var,
     iter_inner_jaxprs,
 )
+from diamond.compiler.parallelism.rows import RowSubset
 from diamond.compiler.parallelism.stages.block_paths import Keys
 from diamond.compiler.step.task import (
     Params,
@@ -55,6 +56,8 @@ class Traced(NamedTuple):
         params: The variable of each parameter.
         data: The variables of `args`.
         result: The tree structure of the result, whose leaves are the first outputs.
+        places: The keys of each other input within its argument, such as those of a
+            layer's dropout key.
     """
 
     jaxpr: Any
@@ -62,6 +65,7 @@ class Traced(NamedTuple):
     params: dict[Keys, Atom]
     data: list[Atom]
     result: Any
+    places: dict[Atom, Keys]
 
 
 def trace_function(
@@ -92,9 +96,20 @@ def trace_function(
     return Traced(
         jaxpr,
         dict(zip(inputs, [*closed.consts, *leaves], strict=True)),
-        {keys: x for keys, x in flatten_mapping(tree).items() if keys in names},
+        {
+            keys: x.rows if isinstance(x, RowSubset) else x
+            for keys, x in flatten_mapping(tree).items()
+            if keys in names
+        },
         jax.tree.leaves(data),
         jax.tree.structure(result),
+        {
+            x: keys
+            for argument in (tree, *data)
+            if isinstance(argument, dict)
+            for keys, x in flatten_mapping(argument).items()
+            if keys not in names and hasattr(x, "aval")
+        },
     )
 
 
@@ -113,6 +128,21 @@ def has_scan(equation: Any) -> bool:
     if equation.primitive.name not in _CALLS:
         return bool(equation.primitive.name == "scan")
     return any(has_scan(x) for body in iter_inner_jaxprs(equation) for x in body.eqns)
+
+
+def _find_holders(
+    places: Mapping[Atom, Keys], layers: Mapping[Keys, int]
+) -> dict[Atom, set[int]]:
+    """Returns the layer of each input that lies among the parameters of just one."""
+    below: dict[Keys, set[int]] = defaultdict(set)
+    for keys, layer in layers.items():
+        for depth in range(1, len(keys)):
+            below[keys[:depth]].add(layer)
+    nearest = {
+        x: [below[keys[:n]] for n in range(len(keys), 0, -1) if keys[:n] in below][:1]
+        for x, keys in places.items()
+    }
+    return {x: found[0] for x, found in nearest.items() if [*map(len, found)] == [1]}
 
 
 class Run(NamedTuple):
@@ -159,6 +189,7 @@ class WeightTrace:
         self.runs: list[Run] = []
         self._inputs, self._varying = set(traced.jaxpr.invars), set(traced.data)
         self.readers: dict[Atom, list[int]] = defaultdict(list)
+        self._holders = _find_holders(traced.places, layers)
         self.outputs = self._add_body(traced.jaxpr, {x: x for x in self.values}, None)
         effects = (
             x for each in self.equations if not each.outvars for x in each.invars
@@ -215,6 +246,9 @@ class WeightTrace:
         self.makers |= dict.fromkeys(equation.outvars, position)
         for x in inputs:
             self.readers[x].append(position)
+        holders = {n for x in inputs for n in self._holders.get(x, ())}
+        if holders and not reads and self.activations.isdisjoint(inputs):
+            self._holders |= dict.fromkeys(equation.outvars, holders)
         if self._varying.isdisjoint(inputs):
             self.sources |= dict.fromkeys(equation.outvars, reads) if reads else {}
             return
@@ -222,7 +256,8 @@ class WeightTrace:
         if not reads and self.activations.isdisjoint(inputs):
             return
         self.activations.update(equation.outvars)
-        if len(layers) == 1:
+        # A layer lasts as long as it reads its own variables, such as a dropout key.
+        if len(layers := layers or holders) == 1:
             run = Run(min(layers), len(self.steps), len(self.steps))
             if self.runs and self.runs[-1].layer == run.layer:
                 run = run._replace(first=self.runs.pop().first)

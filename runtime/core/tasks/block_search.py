@@ -11,6 +11,7 @@ import functools
 import math
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import jax
@@ -25,6 +26,7 @@ from diamond.compiler.parallelism.stages.block_paths import (
 )
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.step.task import BatchShapes, BlockUse, Params, trace_init
+from diamond.dsl.legality.parallelism.pipeline_module import HostObstacle
 from diamond.runtime.core.models.block_chains import Chain, iter_scanned, iter_unrolled
 from diamond.runtime.core.models.blocks import NoLoopError
 from diamond.runtime.core.models.functional import FunctionalModule
@@ -38,6 +40,10 @@ from diamond.runtime.core.models.weight_trace import (
 from diamond.runtime.core.tasks.objective import Objective
 
 NO_BLOCKS = "it has no repeated layers, neither with equal shapes nor in a `scan`"
+NO_REMAT = (
+    "`remat` finds no blocks in the model: keep its repeated layers in a list, such as "
+    "an `nnx.List`, or stack them for a `scan`"
+)
 # Blocks have at least this share of the largest numbered family of layers. Otherwise,
 # two equal layers within one block of a ResNet would pass for the model's blocks.
 _MIN_SHARE = 1 / 3
@@ -90,10 +96,7 @@ def find_blocks(
     if remat != "none":
         trace = WeightTrace(training, blocks.layers, opens_scans=True)
         if len(trace.runs) < 2 and not any(iter_scanned(trace, ())):
-            raise ValueError(
-                "`remat` finds no blocks in the model: keep its repeated layers in a "
-                "list, such as an `nnx.List`, or stack them for a `scan`"
-            )
+            raise ValueError(NO_REMAT)
     use = BlockUse(reason, path=path)
     if parameters:
         try:
@@ -103,6 +106,53 @@ def find_blocks(
             traces = training, trace_loss({})
         use = _describe_use(blocks, traces, path, moves_blocks)
     return model._replace(router=blocks, num_blocks=blocks.length, block_use=use)
+
+
+def exclude_tables(model: FunctionalModule) -> FunctionalModule:
+    """Keeps the loop of a result of `find_blocks` from fetching a table of `rows`."""
+    blocks, use = model.router, model.block_use
+    assert isinstance(blocks, TracedBlocks)
+    inside = {"/".join(keys) for x in blocks.parameters.values() for keys in x.places}
+    if not inside.isdisjoint(model.tables):
+        use = BlockUse(HostObstacle.NO_PARAMETERS, path=use.path)
+    outer = {path.partition("/")[0] for path in model.tables}
+    late = tuple(name for name in use.late if name not in outer)
+    return model._replace(block_use=use._replace(late=late))
+
+
+def is_deep(model: FunctionalModule) -> bool:
+    """Returns whether a model has enough layers of equal shapes for a loop."""
+    families = _iter_families(trace_init(model.init), _describe_shapes)
+    return any(is_looped(len(family), "none") for family in families)
+
+
+def list_unlike_blocks(model: FunctionalModule) -> FunctionalModule:
+    """Lets hosts cut a result of `find_blocks` between the layers of its largest list.
+
+    Stages on hosts of their own compile each block for itself if they have to. So all
+    layers of that list count, even those that compute another function than the rest.
+    """
+    blocks, use, params = model.router, model.block_use, trace_init(model.init)
+    assert isinstance(blocks, TracedBlocks)
+    sizes = {keys: math.prod(x.shape) for keys, x in flatten_mapping(params).items()}
+
+    def weigh(family: Family) -> int:
+        return sum(sizes[keys] for x in family for keys in _list_leaves(x, sizes))
+
+    lists = _iter_families(params, lambda name, _: name.isdecimal() or None)
+    family = max(lists, key=weigh, default=[])
+    layers = {keys: int(x[-1]) for x in family for keys in _list_leaves(x, sizes)}
+    chained = {keys for x in blocks.parameters.values() for keys in x.places}
+    if not (family and family[0][:-1] and chained <= layers.keys()):
+        return model
+    path, count = "/".join(family[0][:-1]), max(layers.values()) + 1
+    if chained == layers.keys() and path == use.path:
+        blocks = replace(blocks, layers=layers)
+    else:
+        blocks = replace(blocks, parameters={}, layers=layers)
+        use = BlockUse("they compute different functions", path=path)
+    use = use._replace(number=count)
+    return model._replace(router=blocks, num_blocks=count, block_use=use)
 
 
 def _trace_loss(

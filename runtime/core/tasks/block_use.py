@@ -1,20 +1,11 @@
-"""Finds out by tracing how a user's model and its loss use the model's `blocks`.
+"""Finds out how a loss uses the blocks of a model that calls `apply_blocks`.
 
-`blocks` is the model's list of repeated layers, such as those of a transformer. The
-more regularly the code uses them, the more Diamond can do:
+Those are the built-in transformers and PyTorch's models. If their blocks are equal, and
+the loss reads the blocks' parameters in no other way, a loop can fetch those only when
+they are needed: from other devices under ZeRO-3, or from the host's memory under
+`offload = parameters`.
 
-- If the code calls each block, the setting `remat` can recompute the block's
-  activations in the backward pass.
-- If it also passes one value through equal blocks in turn, the blocks can be compiled
-  as one loop, which takes less time than compiling each of them.
-- If it also reads the blocks' parameters in no other way, the loop can fetch each
-  block's parameters only when they are needed, from other devices under ZeRO-3, or from
-  the host's memory under `offload = parameters`.
-
-`route_blocks` tries the loop first, if the run would gain from one, and falls back to
-calling the blocks one by one. Stages on hosts of their own need no more than that.
-
-A model without such a list has its blocks found in its trace (`block_search.py`).
+Any other model has its blocks found in its trace (`block_search.py`).
 """
 
 from collections.abc import Callable, Sequence
@@ -25,7 +16,6 @@ import jax.numpy as jnp
 from flax import nnx
 from jax.extend.core import get_opaque_trace_state, jaxpr_as_fun
 
-from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.parallelism.layers.block_loop import (
     BlockFeed,
     LoopSettings,
@@ -33,7 +23,6 @@ from diamond.compiler.parallelism.layers.block_loop import (
     is_looped,
     make_feed,
 )
-from diamond.compiler.parallelism.layers.remat import BLOCK_INPUT
 from diamond.compiler.parallelism.stages.stacked_blocks import (
     BLOCKS,
     drop_blocks,
@@ -53,12 +42,11 @@ from diamond.compiler.step.task import (
 from diamond.dsl.legality.parallelism.pipeline_module import HostObstacle
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.base.console.user_warnings import warn_user
-from diamond.runtime.core.models.blocks import NoLoopError, intercept_blocks
+from diamond.runtime.core.models.blocks import NoLoopError
 from diamond.runtime.core.models.functional import FunctionalModule
+from diamond.runtime.core.tasks.block_search import NO_REMAT
 from diamond.runtime.core.tasks.losses import LossFn
 from diamond.runtime.core.tasks.objective import Objective
-
-_ADVICE = "keep them in `self.blocks = nnx.List(...)`, and call each as `block(x, ...)`"
 
 
 def route_blocks(
@@ -80,81 +68,43 @@ def route_blocks(
     if model.router is not None:  # `block_search.py` has found the blocks.
         return model
     if train.remat != "none" and not model.num_blocks:
-        raise ValueError(f"`remat` finds no blocks in the model: {_ADVICE}")
+        raise ValueError(NO_REMAT)
     wants_loop = is_looped(model.num_blocks, train.remat)
     # A pipeline's stages and offloaded parameters both need the blocks one by one.
     is_cut = model.num_blocks and (cuts_blocks or train.offload == "parameters")
-    wants_chain = wants_loop or is_cut
-    is_wrapped = is_cut or train.remat != "none"
-    unrolled = _intercept(model, train.remat, False) if is_wrapped else model
-    if shapes is None or not (wants_chain or train.remat != "none"):
-        return unrolled
-    loss, casts = objective.compute, objective.casts
-    arguments = jax.eval_shape(
+    if model.num_blocks:
+        model = _set_remat(model, train.remat)
+    if shapes is None or not (wants_loop or is_cut):
+        return model
+    casts, path = objective.casts, model.block_use.path
+    params, batch = jax.eval_shape(
         lambda params, batch: (casts.params(params), casts.batch(batch)),
         trace_init(model.init),
         dict(shapes),
     )
-    reason, path = "", model.block_use.path
-    if wants_chain:
-        chained = _intercept(model, train.remat, True)
-        try:
-            use = _probe(chained, loss, *arguments)
-            use = use._replace(is_deep=wants_loop, path=path, number=model.num_blocks)
-            return chained._replace(block_use=use)
-        except NoLoopError as error:
-            reason = str(error)
-        # While the blocks are gathered into a loop, a call of one returns a placeholder
-        # and not an array. Code that computes with the placeholder may raise any
-        # exception, which only means that no loop is possible. An exception that does
-        # not name the placeholder's class has another cause, and is quoted.
-        except Exception as error:
-            reason = "the model does more with them than `x = block(x, ...)` in turn"
-            if "_Pending" not in str(error):
-                cause = f"{type(error).__name__}: {error}".partition("\n")[0]
-                reason = f"tracing them as a loop fails with {cause}"
-    # The loss is now traced without the loop. A real bug in the user's code, which the
-    # `except` above would have hidden, is thus raised here.
     try:
-        traced = _trace(lambda p, batch: loss(unrolled.merge(p), batch), *arguments)
-    except (NoLoopError, jax.errors.UnexpectedTracerError) as error:
-        if train.remat == "none":
-            raise
-        raise ValueError(
-            "`remat` cannot recompute a block that stores an array in a list, an "
-            "attribute or a parameter: return it, or keep it in an `nnx.Variable` of "
-            "the constructor"
-        ) from error
-    names = (equation.params.get("name") for equation in iter_equations(traced.jaxpr))
-    if train.remat != "none" and BLOCK_INPUT not in names:
-        raise ValueError(f"`remat` finds no call of the model's blocks: {_ADVICE}")
-    first, *rest = [*lift_blocks(arguments[0], path).get(BLOCKS, {}).values()] or [None]
-    # Warn only if all blocks have equal shapes. Those of a ResNet differ by design, and
-    # could never form a loop.
-    if wants_loop and not is_cut and rest and all(block == first for block in rest):
-        warn_user(
-            f"the model's {model.num_blocks} blocks are compiled one by one, which "
-            f"takes longer than a loop, because {reason}"
-        )
-    use = BlockUse(reason, path=path, number=model.num_blocks)
-    return unrolled._replace(block_use=use)
+        use = _probe(model, objective.compute, params, batch)
+        use = use._replace(is_deep=wants_loop)
+    except NoLoopError as error:
+        use = BlockUse(str(error))
+        first, *rest = [*lift_blocks(params, path).get(BLOCKS, {}).values()] or [None]
+        # The blocks of a ResNet differ by design, and could never form a loop.
+        if not is_cut and rest and all(block == first for block in rest):
+            warn_user(
+                f"the model's {model.num_blocks} blocks are compiled one by one, which "
+                f"takes longer than a loop, because {error}"
+            )
+    return model._replace(block_use=use._replace(path=path, number=model.num_blocks))
 
 
-def _trace(function: Callable[..., Any], *arguments: Any) -> Any:
-    traced = jax.make_jaxpr(function)(*arguments)
-    # A block may store an array while JAX traces it separately, as in the loop. That
-    # array is invalid afterwards. If the model reads it, JAX raises no error here, but
-    # leaves its tracer among the program's constants, where this test finds it.
-    if any(isinstance(x, jax.core.Tracer) for x in traced.consts):
-        raise NoLoopError("a block stores an array that the model reads later")
-    return traced
-
-
-def _intercept(model: FunctionalModule, remat: str, chains: bool) -> FunctionalModule:
-    """Returns the model with its blocks wrapped for `remat`, or chained into a loop."""
-
+def _set_remat(model: FunctionalModule, remat: str) -> FunctionalModule:
     def wrap(merge: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda *args: intercept_blocks(merge(*args), remat, chains)
+        def merge_with_remat(*arguments: Any) -> Any:
+            module = merge(*arguments)
+            module.remat = remat
+            return module
+
+        return merge_with_remat
 
     variables = model.variables
     variables = variables and variables._replace(merge=wrap(variables.merge))
@@ -224,13 +174,13 @@ def _probe(
             indices = jnp.arange(len(jax.tree.leaves(batch)[0]), dtype=jnp.uint32)
             variables = make_zeros(trace_init(fns.init))
             modules.append(fns.merge(params, variables, indices, ()))
-        settings = LoopSettings(make_feed=feed, compares_blocks=True)
+        settings = LoopSettings(make_feed=feed)
         with configure_loop(settings), override_gather(gather):
             for module in modules:
                 results.append(loss(module, batch))
         return results, fns and fns.read(modules[-1], variables)
 
-    replay = jaxpr_as_fun(_trace(run, params, batch))
+    replay = jaxpr_as_fun(jax.make_jaxpr(run)(params, batch))
     read = select_read(lambda *args: replay(*jax.tree.leaves(args)), params, batch)
     if not are_untouched:
         raise NoLoopError("the model does not call them")

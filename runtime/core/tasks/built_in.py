@@ -73,7 +73,7 @@ from diamond.runtime.core.tasks.stages import (
     split_transformer,
 )
 from diamond.runtime.core.tasks.targets import are_tokens, count_outputs
-from diamond.runtime.core.tasks.user_code.pipeline_checks import check_loss_of_outputs
+from diamond.runtime.core.tasks.user_code.loss_of_outputs import check_loss_of_outputs
 
 # JAX caches traces and executables by function identity. Caching models and tasks lets
 # schemes that train the same model, e.g. in a comparison, share that work.

@@ -3,11 +3,10 @@
 A scheme is the user's training configuration. A task is its model, loss and optimizer
 as pure functions that are independent of devices, ready for the compiler to distribute.
 There are three cases: a built-in model, a user-defined model, and a user-defined model
-that must be split into pipeline stages, by its parts or else by its trace.
+whose trace must be cut into pipeline stages.
 """
 
 from dataclasses import replace
-from functools import partial
 
 import optax
 from flax import nnx
@@ -26,8 +25,6 @@ from diamond.compiler.step.offload.sections import NoSectionsError
 from diamond.compiler.step.task import BatchShapes, Task
 from diamond.dsl.legality.finding import LegalityError, raise_findings
 from diamond.dsl.legality.parallelism.pipeline_module import (
-    ModuleParts,
-    check_module_parts,
     check_own_depth,
     report_uncut,
 )
@@ -43,30 +40,23 @@ from diamond.runtime.core.models.adapters import adapt_model
 from diamond.runtime.core.models.eight_bit_layers import use_products
 from diamond.runtime.core.models.frozen_base import narrow_base
 from diamond.runtime.core.models.functional import select_submodule
-from diamond.runtime.core.models.modes import evaluating
 from diamond.runtime.core.models.stacked import with_stacked_blocks
 from diamond.runtime.core.models.traced_blocks import TracedBlocks
-from diamond.runtime.core.tasks.block_search import find_blocks
+from diamond.runtime.core.tasks.block_search import (
+    exclude_tables,
+    find_blocks,
+    is_deep,
+    list_unlike_blocks,
+)
 from diamond.runtime.core.tasks.build_task import build_task, make_training_loss
 from diamond.runtime.core.tasks.built_in import make_built_in_task
 from diamond.runtime.core.tasks.losses import LossFn
 from diamond.runtime.core.tasks.objective import Objective, make_objective
 from diamond.runtime.core.tasks.planned_dims import name_planned_dims
-from diamond.runtime.core.tasks.stages import make_stage_parts
 from diamond.runtime.core.tasks.targets import balance_classes
 from diamond.runtime.core.tasks.task_optimizer import expose_optimizer
 from diamond.runtime.core.tasks.tracing import inspect_module
-from diamond.runtime.core.tasks.user_code.pipeline_checks import (
-    check_stages,
-    describe_parts,
-    find_unsupported_variable,
-)
 from diamond.runtime.core.tasks.user_code.section_parts import make_section_parts
-from diamond.runtime.core.tasks.user_code.user_pipeline import (
-    expose_blocks,
-    make_stages,
-    split_module,
-)
 
 
 @pause_collector()
@@ -132,6 +122,8 @@ def make_task(
         # This only looks for buffers, and hundreds of adapters are slow to build.
         objective = make_objective(scheme.train, loss, inputs, model=unadapted)
         full = _prepare_model(scheme, model, objective, shapes, cuts_blocks)
+        if cuts_blocks and full.router:
+            full = list_unlike_blocks(full)
         task = build_task(
             scheme.train,
             full,
@@ -153,7 +145,7 @@ def make_task(
 
 def _is_torch(model: nnx.Module | ModuleFactory) -> bool:
     """Returns whether a model is PyTorch's, whose graph says where its blocks are."""
-    return inspect_module(model, lambda module: hasattr(module, "locate_blocks"))
+    return inspect_module(model, lambda module: hasattr(module, "graph_model"))
 
 
 def _gathers_parameters(scheme: Scheme) -> bool:
@@ -170,7 +162,6 @@ def _prepare_model(
     """Returns a model as functions, with its blocks if the scheme has use for them."""
     full, train = functionalize(model), scheme.train
     moves_blocks = train.offload == "parameters" or cuts_blocks
-    # The step of `rows` collects what the model looks up, which a trace would hide.
     has_rows = any(iter_active_strategies(scheme, Rows))
     if train.products != "none" and not _is_torch(model):
         if shapes is None:
@@ -185,17 +176,18 @@ def _prepare_model(
             full, objective, shapes, train.remat, moves_blocks, train.products
         )
     needs_blocks = moves_blocks or train.remat != "none"
-    if full.num_blocks or not (needs_blocks or _gathers_parameters(scheme)):
+    if full.num_blocks or shapes is None or _is_torch(model):
         return full
-    if shapes is None or has_rows or _is_torch(model):
+    if not (needs_blocks or _gathers_parameters(scheme) or is_deep(full)):
         return full
     try:
-        return find_blocks(full, objective, shapes, train.remat, moves_blocks)
+        found = find_blocks(full, objective, shapes, train.remat, moves_blocks)
     except Exception:
-        # ZeRO also works without blocks, and later checks explain the user's mistakes.
+        # Such a run works without blocks, and later checks explain the user's mistakes.
         if needs_blocks:
             raise
         return full
+    return exclude_tables(found) if has_rows else found
 
 
 def _make_pipeline_task(
@@ -211,24 +203,10 @@ def _make_pipeline_task(
     if shapes is None:
         raise ValueError("pipelining a user-defined model needs the batch's `shapes`")
     objective = make_objective(scheme.train, loss, inputs, model=model)
-    arguments = scheme, pipeline, model, objective, optimizer, shapes, inputs
-    is_torch, refusal = _is_torch(model), None
-    needs_trace = is_torch or scheme.train.products != "none"
-    described = None if needs_trace else inspect_module(model, describe_parts)
-    if described is not None:
-        try:
-            return _split_parts(*arguments, described)
-        except (ValueError, LegalityError) as error:
-            # These two codes are about code beside the parts, which a trace keeps.
-            findings = error.findings if isinstance(error, LegalityError) else ()
-            if any(x.code not in ("D123", "D125") for x in findings):
-                raise
-            refusal = error
     try:
-        return _cut_trace(*arguments, is_torch)
+        return _cut_trace(scheme, pipeline, model, objective, optimizer, shapes, inputs)
     except NoSectionsError as error:
-        finding = report_uncut(pipeline[0], error.reason, has_hosts=is_torch)
-        raise refusal or LegalityError((finding,)) from None
+        raise LegalityError((report_uncut(pipeline[0], error.reason),)) from None
 
 
 def _cut_trace(
@@ -239,22 +217,21 @@ def _cut_trace(
     optimizer: optax.GradientTransformation | None,
     shapes: BatchShapes,
     inputs: Template,
-    is_torch: bool,
 ) -> Task:
     """Builds a pipeline's task from the loss's trace, or raises `NoSectionsError`."""
     train, (axis, strategy) = scheme.train, pipeline
     full, name = functionalize(model), "the model"
     # The stages recompute their own blocks.
     plain = replace(train, remat="none")
-    if not is_torch:
+    if is_traced := not (full.num_blocks or _is_torch(model)):
         full = find_blocks(full, objective, shapes, "none", products=train.products)
     whole = build_task(
         plain, full, objective, optimizer, 0, inputs, shapes, cuts_blocks=True
     )
     stateless = make_training_loss(full, objective, UNSHARDED)
     # A codec encodes a message by tokens, which several arrays in one would not have.
-    may_pack = not is_torch and isinstance(strategy.compression, NoCompression)
-    parts = make_section_parts(
+    may_pack = is_traced and isinstance(strategy.compression, NoCompression)
+    make_parts = make_section_parts(
         whole, stateless, full.num_blocks, train.remat, shapes, may_pack
     )
     findings = check_own_depth(scheme, axis, strategy, full.num_blocks, name)
@@ -263,11 +240,11 @@ def _cut_trace(
     )
     stacked, chunk_blocks = _stack_blocks(scheme, strategy, full, name)
     task = build_task(train, stacked, objective, optimizer, full.num_blocks, inputs)
-    if not is_torch and any(iter_active_strategies(scheme, Zero)):
+    if is_traced and any(iter_active_strategies(scheme, Zero)):
         # The optimizer is mapped over the rows, so all stacks must keep as many.
         stacks = (x.path for x in list_tensors(task) if x.is_stacked)
         task = task._replace(layer_dims=dict.fromkeys(stacks, 0))
-    return task._replace(pipeline_parts=lambda *_: parts, stage_blocks=chunk_blocks)
+    return task._replace(pipeline_parts=make_parts, stage_blocks=chunk_blocks)
 
 
 def _locate_blocks(model: FunctionalModule) -> str:
@@ -277,39 +254,6 @@ def _locate_blocks(model: FunctionalModule) -> str:
         return ""
     first, *_, last = map("/".join, next(iter(blocks.parameters.values())).places)
     return f" (the layers that compute one function go from `{first}` to `{last}`)"
-
-
-def _split_parts(
-    scheme: Scheme,
-    pipeline: tuple[Axis, Pipeline],
-    model: nnx.Module | ModuleFactory,
-    objective: Objective,
-    optimizer: optax.GradientTransformation | None,
-    shapes: BatchShapes,
-    inputs: Template,
-    described: ModuleParts,
-) -> Task:
-    """Builds a pipeline's task from the attributes `embed`, `blocks` and `head`."""
-    train, (axis, strategy) = scheme.train, pipeline
-    raise_findings(check_module_parts(scheme, described))
-    module = split_module(model, described)
-    if problem := inspect_module(model, find_unsupported_variable):
-        raise ValueError(
-            f"`pipeline over {axis.name}` supports only parameters, dropout state and "
-            f"batch statistics within the parts of a user-defined model: {problem} in "
-            f"`{module.name}`; give `{axis.name}` to `zero`"
-        )
-    stacked, chunk_blocks = _stack_blocks(
-        scheme, strategy, module.full, f"`{module.name}`"
-    )
-    stages = make_stages(module, objective.casts)
-    stacked = expose_blocks(stacked, stages)
-    task = build_task(train, stacked, objective, optimizer, module.num_blocks, inputs)
-    pipeline_parts = partial(make_stage_parts, stages, objective, train.remat)
-    task = task._replace(pipeline_parts=pipeline_parts, stage_blocks=chunk_blocks)
-    with evaluating():
-        check_stages(module, task, objective.loss(UNSHARDED), shapes, axis)
-    return task
 
 
 def _stack_blocks(

@@ -297,26 +297,14 @@ class Wider(Ladder):
         self.blocks[1].down = nnx.Linear(24, WIDTH, rngs=rngs)
 
 
-class Summing(Ladder):
-    def __init__(self, rngs: nnx.Rngs) -> None:
-        super().__init__(rngs)
-        self.blocks = nnx.List([Narrowing(rngs) for _ in range(2)])
-
-
-class Narrowing(Mlp):
-    def __call__(self, x: jax.Array) -> jax.Array:
-        return super().__call__(jnp.broadcast_to(x, (2, WIDTH)))[:1]
-
-
 @pytest.mark.fast_cases("Shallow", "Wider")
 @pytest.mark.parametrize(
     ("model", "code", "words"),
     [
         (Shallow, "D123", "it has no repeated layers"),
-        (OneBlock, "D123", "`blocks/0/up/bias` and `blocks/1/up/bias`"),
-        (Between, "D123", "`head/bias` and `blocks/1/down/bias`"),
-        (Wider, "D124", "`blocks/1/down/kernel` is float32[24, 8]"),
-        (Summing, "D124", "maps float64[2, 8] to float64[1, 8]"),
+        (OneBlock, "D123", "different functions"),
+        (Between, "D123", "different functions"),
+        (Wider, "D123", "different functions"),
         (functools.partial(Ladder, blocks=3), "D101", "3 blocks cannot be spread"),
     ],
 )
@@ -393,13 +381,13 @@ def test_other_code_is_kept_by_cutting_the_trace(model: Any, loss: Any) -> None:
 @pytest.mark.parametrize(
     ("loss", "words"),
     [
-        (decayed_whole, "your loss reads the parameters"),
-        (uncalled, "your loss does not call the model"),
+        (decayed_whole, "code outside its block reads"),
+        (uncalled, "they are not called in turn"),
     ],
 )
 def test_a_loss_that_asks_for_more_is_refused(loss: Any, words: str) -> None:
     code, message = refused(Ladder, loss)
-    assert code == "D125"
+    assert code == "D123"
     assert words in message
 
 

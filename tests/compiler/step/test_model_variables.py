@@ -35,9 +35,6 @@ from diamond.dsl.vocabulary import (
 )
 from diamond.runtime.core.checkpoints.store import CheckpointStore
 from diamond.runtime.core.tasks.task import make_task
-from diamond.runtime.core.tasks.user_code.pipeline_checks import (
-    find_unsupported_variable,
-)
 from diamond.runtime.core.training.distillation import make_distillation_task
 from tests.helpers.training_layers import (
     EXAMPLES,
@@ -331,31 +328,70 @@ def test_stages_of_a_pipeline_are_the_whole_model(term: Pipeline) -> None:
     )
 
 
+class Renamed(nnx.Module):
+    """Has statistics before its blocks too, and blocks of unlike momenta and rates."""
+
+    def __init__(self, rngs: nnx.Rngs) -> None:
+        parts = Layered(rngs)
+        self.stem, self.norm = parts.embed, nnx.BatchNorm(HIDDEN, rngs=rngs)
+        self.layers, self.top = parts.blocks, parts.head
+        self.layers[2].layers[1].momentum = 0.5
+        self.layers[1].layers[3].rate = 0.5
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        x = self.norm(self.stem(x))
+        for layer in self.layers:
+            x = layer(x)
+        return self.top(x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("remat", ["none", "block"])
+def test_stages_update_the_statistics_of_any_list(remat: str) -> None:
+    """The reference engine calls the same stages, so the uncut model judges them."""
+    stages = Parallel(Pipeline(microbatches=2), "stage")
+    cut = compile_model(
+        {"data": 2, "stage": 2}, WHOLE, stages, model=Renamed, remat=remat
+    )
+    whole = compile_model({"data": 2}, WHOLE, model=Renamed, accumulate=2)
+    ours, theirs = (
+        nnx.to_pure_dict(nnx.state(x.model(train(x)), (nnx.Param, nnx.BatchStat)))
+        for x in (cut, whole)
+    )
+    assert_close(ours, theirs)
+
+
+class Averaging(Renamed):
+    def __init__(self, rngs: nnx.Rngs) -> None:
+        super().__init__(rngs)
+        self.size = nnx.BatchStat(jnp.ones(()))
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        self.size[...] = (self.size[...] + jnp.mean(x**2)) / 2
+        return super().__call__(x / self.size[...])
+
+
+class Sharing(Renamed):
+    def __init__(self, rngs: nnx.Rngs) -> None:
+        super().__init__(rngs)
+        self.average = nnx.BatchStat(jnp.zeros(HIDDEN))
+
+    def __call__(self, x: jax.Array) -> jax.Array:
+        x = self.stem(x)
+        for layer in self.layers:
+            x = layer(x)
+            self.average[...] = (self.average[...] + x.mean(0)) / 2
+        return self.top(x)
+
+
+@pytest.mark.fast_cases("Averaging")
 @pytest.mark.parametrize(
-    ("change", "why"),
-    [
-        (
-            lambda model, rngs: setattr(model.head, "n", nnx.Variable(0)),
-            "`head/n` is a `Variable`",
-        ),
-        (
-            lambda model, rngs: setattr(model, "drop", nnx.Dropout(0.1, rngs=rngs)),
-            "`drop/rngs/count` is outside of `embed`, `blocks` and `head`",
-        ),
-        (
-            lambda model, rngs: setattr(model.blocks[2].layers[3], "rate", 0.5),
-            "`blocks/2` differs from `blocks/0` in dropout or normalization",
-        ),
-        (
-            lambda model, rngs: setattr(model.head, "rngs", model.embed.layers[1].rngs),
-            "`rngs/count` of `head` is shared with `embed`",
-        ),
-    ],
+    ("model", "why"),
+    [(Averaging, "`size`, which is no running"), (Sharing, "cuts the model")],
 )
-def test_variables_that_stages_cannot_have_are_named(change: Any, why: str) -> None:
-    model = Layered(nnx.Rngs(0))
-    change(model, nnx.Rngs(1))
-    assert find_unsupported_variable(model) == why
+def test_variables_that_stages_cannot_have_are_refused(model: Any, why: str) -> None:
+    with pytest.raises(diamond.SchemeError, match=why):
+        compile_model({"stage": 2}, Parallel(Pipeline(), "stage"), model=model)
 
 
 @pytest.mark.slow

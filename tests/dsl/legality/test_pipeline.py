@@ -9,11 +9,8 @@ from diamond.dsl.diagnostics.render import render_all
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.legality.finding import Finding
 from diamond.dsl.legality.parallelism.pipeline_module import (
-    ModuleParts,
-    check_module_parts,
-    report_call_mismatch,
+    check_own_depth,
     report_uncut,
-    report_unequal_blocks,
     report_unsupported_loss,
 )
 from diamond.dsl.load import load_source
@@ -31,8 +28,6 @@ parallelism {
 }
 """
 ALONE = TEXT.replace("  tensor over chip\n", "").replace("; chip = 2", "")
-BLOCK = (("down/kernel", "float32[16, 8]"), ("up/kernel", "float32[8, 16]"))
-ODD = (("down/kernel", "float32[16, 8]"), ("gate", "float32[8]"))
 
 
 def scheme_of(text: str) -> Scheme:
@@ -46,63 +41,33 @@ def test_what_is_wrong_with_a_module_is_shown_in_its_place(
 ) -> None:
     source = Source("own.diamond", TEXT)
     scheme, _, places = load_source(source)
-    [(axis, _)] = iter_active_strategies(scheme, Pipeline)
-    odd = ModuleParts(
-        "Net",
-        blocks=(BLOCK, BLOCK, ODD),
-        tied_paths=(("embed/table", "blocks/0/table"),),
-        stray_paths=("scale",),
-    )
+    [(axis, pipeline)] = iter_active_strategies(scheme, Pipeline)
     found = [
-        *check_module_parts(scheme, odd),
-        report_uncut(axis, "their parameters are shared", has_hosts=False),
-        report_unequal_blocks(
-            axis, "a block of `Net` maps float32[2, 8] to float32[2, 16]"
-        ),
-        report_call_mismatch(axis, "Net", "the outputs differ for the same inputs"),
+        *check_own_depth(scheme, axis, pipeline, 3, "the model"),
+        report_uncut(axis, "they compute different functions"),
         report_unsupported_loss(axis, "reads `head` of the model"),
     ]
     shown = tuple(places.locate(each) for each in found)
     golden(BROKEN / "made_stages.txt", render_all(shown, source) + "\n")
 
 
-def codes(parts: ModuleParts, text: str = ALONE) -> list[str]:
-    found: list[Finding] = list(check_module_parts(scheme_of(text), parts))
-    return [each.code for each in found]
-
-
-@pytest.mark.parametrize(
-    ("parts", "expected"),
-    [
-        (ModuleParts("Net", blocks=(BLOCK,) * 8), []),
-        (ModuleParts("Net", blocks=((),) * 4), []),
-        (ModuleParts("Net", blocks=(BLOCK,) * 6), ["D101"]),
-        (ModuleParts("Net", blocks=(*(BLOCK,) * 3, ODD)), ["D124"]),
-        (ModuleParts("Net", blocks=(*(BLOCK,) * 3, BLOCK[:1])), ["D124"]),
-        (ModuleParts("Net", blocks=(BLOCK,) * 4, stray_paths=("scale",)), ["D123"]),
-    ],
-)
-def test_codes(parts: ModuleParts, expected: list[str]) -> None:
-    assert codes(parts) == expected
+def check_depth(num_blocks: int, text: str = ALONE) -> list[Finding]:
+    scheme = scheme_of(text)
+    [(axis, pipeline)] = iter_active_strategies(scheme, Pipeline)
+    return [*check_own_depth(scheme, axis, pipeline, num_blocks, "the model")]
 
 
 def test_chunks_count() -> None:
     wanted = "schedule = interleaved, chunks = 2, microbatches = 8"
     text = ALONE.replace("microbatches = 8", wanted)
-    assert codes(ModuleParts("Net", blocks=(BLOCK,) * 8), text) == []
-    assert codes(ModuleParts("Net", blocks=(BLOCK,) * 4), text) == ["D101"]
+    assert not check_depth(4) and not check_depth(8, text)
+    assert [each.code for each in check_depth(4, text)] == ["D101"]
 
 
 def test_unequal_stages_must_be_listed() -> None:
-    parts = ModuleParts("Net", blocks=(BLOCK,) * 6)
-    [finding] = check_module_parts(scheme_of(ALONE), parts)
+    [finding] = check_depth(6)
     assert "`blocks = [2, 2, 1, 1]`" in finding.help
-    assert codes(parts, ALONE.replace("= 8", "= 8, blocks = [2, 2, 1, 1]")) == []
-
-
-def test_nothing_is_asked_where_there_are_no_stages() -> None:
-    text = "mesh { stage = 1 }; parallelism { pipeline over stage }"
-    assert codes(ModuleParts("Net", stray_paths=("scale",)), text) == []
+    assert not check_depth(6, ALONE.replace("= 8", "= 8, blocks = [2, 2, 1, 1]"))
 
 
 @pytest.mark.parametrize(

@@ -15,14 +15,13 @@ import jax
 import numpy as np
 
 from diamond.compiler.parallelism.layers.block_loop import (
-    configure_loop,
     get_loop_settings,
 )
 from diamond.compiler.step.batch_tree import Template, name_nodes, unflatten_batch
 from diamond.compiler.step.mean import Mean, compute_quotient
 from diamond.compiler.step.task import PREDICTED, Batch, BatchShapes, Params, Task
 from diamond.dsl.vocabulary.metrics import Metric
-from diamond.runtime.core.models.blocks import NoLoopError, intercept_blocks
+from diamond.runtime.core.models.blocks import NoLoopError
 from diamond.runtime.core.models.mixture import prepare_evaluation
 from diamond.runtime.core.models.modes import Mode, evaluating
 from diamond.runtime.core.tasks.loss_probe import (
@@ -79,9 +78,7 @@ def make_predict(
         try:  # Only the loss has been probed.
             if task.route is not None:
                 return task.route(forward_traced, params, batch)
-            module = in_mode(task.module)(params)
-            with configure_loop(settings._replace(compares_blocks=True)):
-                return forward(intercept_blocks(module, "none", True), batch)
+            return forward(in_mode(task.module)(params), batch)
         except NoLoopError as error:
             if settings.replace_blocks is None:
                 raise

@@ -46,10 +46,7 @@ class GraphModule(PoolsVariables):
             those tensors start as zeros.
     """
 
-    # The module calls `apply_blocks` itself, so `models/blocks.py` need not intercept
-    # the calls of its blocks, and only sets `remat`.
-    calls_apply_blocks = True
-    remat = "none"
+    remat = "none"  # `route_blocks` may set another.
     products = "none"  # `use_products` may set a format of eight bits.
 
     def __init__(

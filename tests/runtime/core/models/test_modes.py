@@ -399,10 +399,10 @@ def test_a_state_of_equinox_gets_a_warning_unless_it_is_fixed():
 
 class Blocks(nnx.Module):
     def __init__(self, rngs):
-        self.blocks = nnx.List([bridge(Local())(rngs)])
+        self.blocks = nnx.List([bridge(Local())(rngs) for _ in range(2)])
 
     def __call__(self, x):
-        return self.blocks[0](x)
+        return self.blocks[0](x) + self.blocks[1](x)
 
 
 def test_a_block_in_linen_updates_its_statistics_under_remat():

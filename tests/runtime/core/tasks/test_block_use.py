@@ -107,16 +107,16 @@ APART = {
     "tied": {"model": partial(Deep, tied=True), "loss": own.shifted, "metrics": PEAK},
     "dropout": {"model": partial(Deep, dropout=0.3), "loss": own.twice},
     "built-in": {"loss": own.shifted},
+    "backwards": {"model": Backwards},
 }
 # These loop, and `offload` refuses them with these words.
 ENTANGLED = {
     "statistics": ({"model": partial(Deep, norm=nnx.BatchNorm)}, "batch statistics"),
     "gained": ({"model": Gained}, "values of `unused`"),
     "recurrent": ({"model": Recurrent}, "enters them again"),
-    "decayed": ({"model": Deep, "loss": own.decayed}, "read elsewhere"),
-    "halved": ({"model": Deep, "loss": halved}, "read elsewhere"),
-    "backwards": ({"model": Backwards}, "out of order"),
-    "nested": ({"model": Deep, "loss": nested}, "transformation"),
+    "decayed": ({"model": Deep, "loss": own.decayed}, "outside its block"),
+    "halved": ({"model": Deep, "loss": halved}, "outside its block"),
+    "nested": ({"model": Deep, "loss": nested}, "different functions"),
     "built-in, nested": ({"loss": nested_in_a_copy}, "transformation"),
 }
 CASES = APART | {name: parts for name, (parts, _) in ENTANGLED.items()}
@@ -126,7 +126,8 @@ CASES = APART | {name: parts for name, (parts, _) in ENTANGLED.items()}
 @pytest.mark.parametrize("name", CASES)
 def test_the_blocks_loop(name, monkeypatch):
     program = own.compile_own(scheme_of(CASES[name]), **CASES[name])
-    assert count(program, "scan")
+    # The derivative of a model within its loss is no chain of blocks.
+    assert bool(count(program, "scan")) == (name != "nested")
     assert not count(
         assert_trains_as_written(program, CASES[name], monkeypatch), "scan"
     )
@@ -137,7 +138,7 @@ def test_the_blocks_loop(name, monkeypatch):
 def test_shards_loop_only_if_nothing_else_reads_them(name, monkeypatch):
     parts = CASES[name]
     program = own.compile_own(scheme_of(parts, SHARDS, remat="block"), **parts)
-    assert bool(count(program, "scan")) == (name in list(CASES)[:7])
+    assert bool(count(program, "scan")) == (name in list(CASES)[:8])
     assert_trains_as_written(program, parts, monkeypatch)
 
 
@@ -250,34 +251,74 @@ class Drawing(Deep):
         return x
 
 
-UNROLLED = {
-    "block 1 computes": partial(Counting, block=Asking),
-    "1 computes": partial(Drawing, block=Asking),
-    "computes": with_constants,
-    "does more": Summing,
-    "different arguments": Fading,
-    "shared variable": partial(Deep, block=Noisy),
-    "update `size`": partial(Reading, block=Noting),
-    "block 1 differs": with_indices,
+class Clamping(Block):
+    def __call__(self, x, *args, **kwargs):
+        self.norm.scale[...] *= 0.5
+        return super().__call__(x, *args, **kwargs)
+
+
+class JittedClamping(Clamping):
+    __call__ = nnx.jit(Clamping.__call__)
+
+
+IRREGULAR = {
+    "counting": partial(Counting, block=Asking),
+    "drawing": partial(Drawing, block=Asking),
+    "constants": with_constants,
+    "summing": Summing,
+    "fading": Fading,
+    "noisy": partial(Deep, block=Noisy),
+    "noting": partial(Reading, block=Noting),
+    "indices": with_indices,
+    "clamping": partial(Deep, block=Clamping),
+    "jitted clamping": partial(Deep, block=JittedClamping),
 }
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("words", UNROLLED)
-def test_other_blocks_stay_unrolled_and_are_rematerialized(words, monkeypatch):
-    parts = {"model": UNROLLED[words]}
-    with pytest.warns(UserWarning, match=f"one by one.*{words}"):
-        program = own.compile_own(scheme_of(parts, remat="block"), **parts)
-    written = assert_trains_as_written(program, parts, monkeypatch)
-    assert count(program, "tanh") == 2 * count(written, "tanh") == 6
+@pytest.mark.parametrize("name", IRREGULAR)
+def test_irregular_blocks_are_rematerialized(name, monkeypatch):
+    parts = {"model": IRREGULAR[name]}
+    program = own.compile_own(scheme_of(parts, remat="block"), **parts)
+    assert_trains_as_written(program, parts, monkeypatch)
+    assert count(program, "tanh") == (2 if count(program, "scan") else 6)
 
 
-def test_a_failure_of_the_loop_is_not_blamed_on_the_model(monkeypatch):
-    monkeypatch.setattr(
-        "diamond.runtime.core.models.blocks._loop", lambda *_: {}["ours"]
-    )
-    task = own.make_own_task(scheme_of({"model"}, offload="parameters"), model=Deep)
-    assert task.block_use.obstacle.endswith("fails with KeyError: 'ours'")
+class Renamed(nnx.Module):
+    def __init__(self, rngs, name):
+        self.embed, self.name = nnx.Embed(16, 8, rngs=rngs), name
+        setattr(self, name, nnx.List([Block(rngs, dropout=0.2) for _ in range(4)]))
+
+    def __call__(self, x):
+        x = self.embed(x)
+        for block in getattr(self, self.name):
+            x = block(x)
+        return jnp.tile(x, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("axes", "settings"),
+    [
+        ((), {}),
+        ((SHARDS,), {"remat": "block"}),
+        ((), {"offload": "parameters"}),
+        ((("stage", 2, Pipeline(microbatches=2)),), {}),
+    ],
+    ids=["loop", "zero", "offload", "pipeline"],
+)
+def test_the_name_of_the_list_changes_nothing(axes, settings):
+    def describe(name):
+        parts = {"model": partial(Renamed, name=name)}
+        program = own.compile_own(scheme_of(parts, *axes, **settings), **parts)
+        state, losses = program.init(jax.random.key(0)), []
+        for step in range(2):
+            state, metrics = program.step(state, tokens_at(step))
+            losses.append(float(np.mean(metrics["loss"])))
+        return losses, program.task.block_use._replace(path="")
+
+    (losses, use), (other_losses, other_use) = describe("blocks"), describe("layers")
+    assert use == other_use and losses == pytest.approx(other_losses, rel=1e-12)
 
 
 class Appending(Block):
@@ -301,12 +342,10 @@ class Collecting(Deep):
 def test_what_blocks_append_is_never_lost(kind, monkeypatch):
     monkeypatch.setattr(Collecting, "kind", kind)
     parts = {"model": partial(Collecting, block=Appending)}
-    with pytest.warns(UserWarning, match="one by one"):
-        program = own.compile_own(scheme_of(parts), **parts)
+    with pytest.raises(ValueError, match="offload"):
+        own.compile_own(scheme_of(parts, offload="parameters"), **parts)
+    program = own.compile_own(scheme_of(parts, remat="block"), **parts)
     assert_trains_as_written(program, parts, monkeypatch)
-    for setting, value in (("remat", "block"), ("offload", "parameters")):
-        with pytest.raises(ValueError, match=setting):
-            own.compile_own(scheme_of(parts, **{setting: value}), **parts)
 
 
 class Jitted(Block):
@@ -379,37 +418,15 @@ def test_an_embedding_is_not_rounded_under_fp64():
     assert rows.dtype == np.float64
 
 
-class Clamping(Block):
-    def __call__(self, x, *args, **kwargs):
-        self.norm.scale[...] *= 0.5
-        return super().__call__(x, *args, **kwargs)
-
-
-class JittedClamping(Clamping):
-    __call__ = nnx.jit(Clamping.__call__)
-
-
-@pytest.mark.parametrize("block", [Clamping, JittedClamping])
-def test_a_block_that_sets_its_parameter_is_not_recomputed(block):
-    parts = {"model": partial(Deep, block=block)}
-    with pytest.raises(ValueError, match="or a parameter"):
-        own.make_own_task(scheme_of(parts, remat="block"), **parts)
-
-
 @pytest.mark.slow
-def test_offload_takes_a_forward_unless_its_blocks_differ(monkeypatch):
+def test_offload_takes_a_forward(monkeypatch):
     def forward(model, batch):
         x = model.embed(batch["x"])
         for index, block in enumerate(model.blocks):
-            x = block(x, gain=decay**index)
+            x = block(x, gain=0.5**index)
         return x
 
     metrics = {"size": lambda outputs, batch: outputs.std()}
     parts = {"model": Deep, "loss": own.plain, "metrics": metrics, "forward": forward}
-    decay, scheme = 1.0, scheme_of(parts, offload="parameters")
+    scheme = scheme_of(parts, offload="parameters")
     assert_trains_as_written(own.compile_own(scheme, **parts), parts, monkeypatch)
-    decay = 0.5
-    with pytest.raises(ValueError, match=r"`forward`.*different arguments"):
-        own.train_briefly(
-            own.compile_own(scheme_of(parts, offload="parameters"), **parts)
-        )
