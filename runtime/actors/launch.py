@@ -157,7 +157,8 @@ def launch_islands(
                 data_digest=digest_data(session.data.fingerprint),
             )
         )
-        start.log_changes(journal.metrics_log)
+        if (start.step or 0) < scheme.train.steps:
+            start.log_changes(journal.metrics_log)
         log_event = journal.log_event
         # A replay rebuilds the session and the coordinator from this event.
         source: dict[str, Any] = {

@@ -91,7 +91,8 @@ def sample_text(
     """
     run, decoder, text_format = _open_model(run_dir, uses_adapters, note)
     tokenizer, end_tokens, _ = text_format
-    prompt_ids = tokenizer.encode(prompt, has_first_tokens(run.directory, run.step))
+    begins = has_first_tokens(run.directory, run.scheme, run.step)
+    prompt_ids = tokenizer.encode(prompt, begins)
     settings = Sampling(**_drop_unset(sampling))
     num_tokens = TEXT_TOKENS if num_tokens is None else num_tokens
     tokens = sample_tokens(

@@ -97,6 +97,8 @@ class Origin(NamedTuple):
             lacks_cohorts=is_plain and self.began_by(2),
             misreads_cells=self.began_by(3),
             misreads_configs=is_first,
+            # Other windows would be other examples than the promise is about.
+            omits_first_tokens=self.began_by(4) and scheme.train.privacy is not None,
             holds_fp32=self.holds_fp32,
             is_unpadded=bool(sizes) and is_unpadded,
         )
@@ -141,12 +143,14 @@ def warn_of_rules(rules: Rules, data: object, note: NoteFn) -> None:
     note(as_warning(f"this run reads as diamondc 0.1.0 did, which {fault}: {advice}"))
 
 
-def has_first_tokens(run_dir: Path, step: int) -> bool:
+def has_first_tokens(run_dir: Path, scheme: Scheme, step: int) -> bool:
     """Returns whether a step's documents began with the tokenizer's first tokens."""
     folder = RunDirectory(run_dir).checkpoints / format_step_name(step)
     number = _read_json(folder / MANIFEST_FILE).get(FORMAT)
     is_earlier = isinstance(number, int) and number <= LAST_FORMAT
-    return not (is_earlier and read_origin(run_dir).began_by(4))
+    origin = read_origin(run_dir)
+    is_kept = origin.choose_rules(scheme).omits_first_tokens
+    return not (is_kept or (is_earlier and origin.began_by(4)))
 
 
 def records_modes(run_dir: Path) -> bool:

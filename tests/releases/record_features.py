@@ -447,6 +447,8 @@ RECORDERS = {
     "offload": partial(record_run, steps=8),
     "misread_text": partial(record_run, steps=8),
     "misread_chats": partial(record_run, steps=8),
+    "misread_private": record_stopped,
+    "misread_actors": record_launched,
     "misread_stages": record_stopped_sites,
     "misread_replicas": record_stopped_sites,
     "served": record_served,

@@ -34,6 +34,7 @@ class Rules(NamedTuple):
             row of means is an example.
         misreads_configs: Some keys in the `config.json` of a pretrained model are
             ignored, and the model's files are not checked.
+        omits_first_tokens: A document lacks the tokens that its tokenizer puts first.
         holds_fp32: Frozen parameters stay in fp32 under `precision = bf16`.
         is_unpadded: `zero` and `tensor` keep a parameter whole if their devices divide
             no dim of it. The state of rules and codecs is stored in that layout.
@@ -47,6 +48,7 @@ class Rules(NamedTuple):
     lacks_cohorts: bool = False
     misreads_cells: bool = False
     misreads_configs: bool = False
+    omits_first_tokens: bool = False
     holds_fp32: bool = False
     is_unpadded: bool = False
 

@@ -45,7 +45,7 @@ from diamond.runtime.federation.messages.protocol import DAMAGED
 from diamond.runtime.federation.state.cuts import is_recut, recut_meta
 from diamond.runtime.federation.state.former_best import read_former_best
 from diamond.runtime.federation.state.growth import check_changes, resize_meta
-from diamond.runtime.upgrade.metadata import REREAD, REREAD_NOTE
+from diamond.runtime.upgrade.metadata import REREAD, REREAD_NOTES
 
 # These are keys in a checkpoint's metadata.
 HISTORY = "history"
@@ -158,8 +158,9 @@ class SiteStore:
             step = store.recover()
         self._recovered_step = step
         saved = store.read_meta(step)
+        # The coordinator cannot know of this, and goes on comparing all evaluations.
         if REREAD in saved:
-            store.warn(REREAD_NOTE)
+            store.warn(REREAD_NOTES[saved.pop(REREAD)])
         changes = []
         if step is not None:
             self._check_stage(saved)

@@ -284,7 +284,7 @@ def test_a_prompt_begins_as_the_documents_of_its_run(
     (tmp_path / "inputs.json").write_text(f'{{"format": {began_in}}}')
     (step := tmp_path / "checkpoints/step-00000001").mkdir(parents=True)
     (step / "MANIFEST.json").write_text(f'{{"format": {saved_in}}}')
-    run = SimpleNamespace(directory=tmp_path, step=1)
+    run = SimpleNamespace(directory=tmp_path, scheme=diamond.Scheme("a"), step=1)
     for name, function in {
         "_open_model": lambda *_: (run, Mock(), (tokenizer, [], {})),
         "sample_tokens": lambda _, ids, *__: prompts.append(ids) or [],

@@ -182,7 +182,8 @@ def _open_files(
 ) -> _Corpus:
     """Opens files of text or of tokens, or stores. Records have text in `field`."""
     root, log = options.root, options.log
-    encoder = make_encoder(vocabulary, config, field)
+    begins = not options.rules.omits_first_tokens
+    encoder = make_encoder(vocabulary, config, field, begins_documents=begins)
     if stores := [path for path in paths if path.suffix == store_index.SUFFIX]:
         if stores != paths:
             fact = f"`files` matches other files besides the store {stores[0]}"

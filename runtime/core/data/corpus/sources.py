@@ -74,7 +74,11 @@ def find_input(
 
 
 def make_encoder(
-    vocabulary: Vocabulary, config: Text, field: str | None
+    vocabulary: Vocabulary,
+    config: Text,
+    field: str | None,
+    *,
+    begins_documents: bool = True,
 ) -> TextEncoder:
     """Returns the encoder of one source."""
     drops = config.invalid == "drop"
@@ -97,6 +101,7 @@ def make_encoder(
         vocabulary,
         read,
         how,
+        begins_documents=begins_documents,
         splits=config.split_files,
         has_blank_lines=has_blank_lines,
     )

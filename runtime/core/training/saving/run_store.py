@@ -139,7 +139,7 @@ class RunStore:
         found = manifest.read_manifest(self.checkpoints.path(step))
         saved, records = self.checkpoints.metadata(step), found.leaves
         saved = compatibility.match_digests(saved, self.fingerprint)
-        saved = adopt_digests(saved, found.format, self.meta, self.inputs, self.root)
+        saved = adopt_digests(saved, found.format, self)
         # The only other variables of a pipeline are random keys, which are integers.
         if any(x.name.startswith("variables/") and "float" in x.dtype for x in records):
             saved = saved | {compatibility.HAS_STATISTICS: True}

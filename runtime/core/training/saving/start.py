@@ -73,7 +73,7 @@ from diamond.runtime.core.training.saving.places import (
 from diamond.runtime.core.training.saving.run_store import RunStore
 from diamond.runtime.core.training.schedule import TrainingSchedule
 from diamond.runtime.failures import SetupError
-from diamond.runtime.upgrade.metadata import REREAD, REREAD_NOTE
+from diamond.runtime.upgrade.metadata import REREAD, REREAD_NOTES
 
 # These settings of the scheme's `data` block affect only training. After a change of
 # them, evaluations can still be compared with earlier ones.
@@ -94,7 +94,6 @@ class Start:
         current: The run's present settings, and the digests of its data.
         changes: One line for each setting that needs `--change`.
         run_dir: The directory that has the checkpoint, which errors name.
-        has_other_tokens: Whether the same files may give other tokens than before.
     """
 
     step: int | None
@@ -102,7 +101,6 @@ class Start:
     current: Meta
     changes: list[str]
     run_dir: Path
-    has_other_tokens: bool = False
 
     @property
     def saved_scheme(self) -> Scheme:
@@ -120,6 +118,11 @@ class Start:
         return {
             k: x for k, x in self.saved.items() if k in (BRANCHED_AT, BRANCHED_FROM)
         }
+
+    @property
+    def has_other_tokens(self) -> bool:
+        """Whether the same files may give other tokens than the checkpoint got."""
+        return bool(self.saved.get(REREAD))
 
     @cached_property
     def restarts_comparison(self) -> bool:
@@ -265,9 +268,9 @@ def plan_start(
     )
     if length_problem:
         raise SetupError(length_problem)
-    start = Start(step, saved, current, changes, run_dir, saved.get(REREAD, False))
+    start = Start(step, saved, current, changes, run_dir)
     if REREAD in saved:
-        note(REREAD_NOTE)
+        note(REREAD_NOTES[start.has_other_tokens])
     if changes:
         _check_messages(step, start.saved_scheme, start.current_scheme)
         _check_outer_schedules(step, start.saved_scheme, start.current_scheme)
