@@ -15,7 +15,7 @@ SOURCES = "\n".join(path.read_text() for path in (ROOT / "dsl").rglob("*.py"))
 SECTIONS = read_sections()
 NAMES = list(SECTIONS)
 # Codes are public, so the page keeps those that nothing raises.
-RAISED = [name for name in NAMES if name not in ("D035", "D036", "D096")]
+RAISED = [name for name in NAMES if name not in ("D035", "D036", "D096", "D124")]
 EXAMPLES = {
     name: example[1]
     for name, section in SECTIONS.items()
