@@ -103,9 +103,6 @@ of a chunk and is accumulated and differentiated at B. Batch statistics and drop
 masks are identical at F and B. Only B updates running averages, so each microbatch
 counts once, and the stages sum their updates after the last tick.
 
-A module that only calls its attributes `embed`, `blocks` (a list) and `head` is split
-into these parts, and may then update batch statistics.
-
 For a user-defined model under `sequence` and `expert`, a device sends only its share of
 the activations that `explain` counts. If ZeRO shares that axis, XLA also decides how
 often the parameters are gathered.

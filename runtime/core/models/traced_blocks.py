@@ -387,5 +387,8 @@ def _find_spans(trace: WeightTrace) -> dict[int, int]:
     ]
     before = runs[0].first - (runs[1].first - ends[0])
     start = trace.steps[before] if before >= 0 else trace.steps[0] - 1
+    for at in trace.steps[max(before, 0) : runs[0].first]:
+        if trace.list_sources(trace.equations[at].invars):  # It is the embedding's.
+            start = at
     bounds = itertools.pairwise([start, *(trace.steps[end] for end in ends)])
     return {at: n for n, (a, b) in enumerate(bounds) for at in range(a + 1, b + 1)}

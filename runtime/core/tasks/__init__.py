@@ -9,8 +9,8 @@ reading at `task.py`, which makes one from a *scheme*, the user's declaration of
 2. `objective.py` gives any loss one form, with the casts of `precision.py`. The
    built-in losses are in `losses.py`, and the held-out metrics in `metrics.py`.
 3. `block_use.py` finds out whether the model's repeated layers can run as a loop, and
-   `block_search.py` finds those that are no list named `blocks`. For a pipeline,
-   `stages.py` cuts the model into parts, with the help of `loss_probe.py`.
+   `block_search.py` finds those of a user's model. For a pipeline, `stages.py` cuts the
+   model into parts, with the help of `loss_probe.py`.
 4. `task_optimizer.py` builds the optimizer from `compiler/optimizers/` and
    `groups.py`. `varied.py` lets it read hyperparameters from its state.
 

@@ -1,10 +1,10 @@
 """Finds the blocks of a user's model by its structure, whatever their names.
 
 The candidates are the stacks that a `scan` takes, and each set of sibling subtrees of
-the parameters that have equal shapes. The blocks are the largest candidate whose layers
-compute one function in turn (`models/block_chains.py`). They also get the other
-parameters that this function reads, so the model may keep its attention and its norms
-in two lists. `remat` asks for less, and takes any numbered layers.
+the parameters that have equal shapes. The blocks are the first candidate by `_rank`
+whose layers compute one function in turn (`models/block_chains.py`). They also get the
+other parameters that this function reads, so the model may keep its attention and its
+norms in two lists. `remat` asks for less, and takes any numbered layers.
 """
 
 import functools
@@ -44,8 +44,8 @@ NO_REMAT = (
     "`remat` finds no blocks in the model: keep its repeated layers in a list, such as "
     "an `nnx.List`, or stack them for a `scan`"
 )
-# Blocks have at least this share of the largest numbered family of layers. Otherwise,
-# two equal layers within one block of a ResNet would pass for the model's blocks.
+# Blocks have at least this share of each numbered family of layers that they are in.
+# Otherwise, two equal layers within a block of a ResNet would pass for its blocks.
 _MIN_SHARE = 1 / 3
 Family = list[Keys]  # The places of sibling subtrees.
 Parameters = list[BlockParameter]
@@ -127,24 +127,30 @@ def is_deep(model: FunctionalModule) -> bool:
 
 
 def list_unlike_blocks(model: FunctionalModule) -> FunctionalModule:
-    """Lets hosts cut a result of `find_blocks` between the layers of its largest list.
+    """Lets hosts cut a result of `find_blocks` between the layers of a list.
 
     Stages on hosts of their own compile each block for itself if they have to. So all
-    layers of that list count, even those that compute another function than the rest.
+    layers of the list count, even those that compute another function than the rest.
     """
     blocks, use, params = model.router, model.block_use, trace_init(model.init)
     assert isinstance(blocks, TracedBlocks)
     sizes = {keys: math.prod(x.shape) for keys, x in flatten_mapping(params).items()}
+    places = [x.places for x in blocks.parameters.values()]
+    chained = {keys for x in places for keys in x}
+    is_plain = all(x[0][-2:] != x[-1][-2:] for x in places)
 
-    def weigh(family: Family) -> int:
-        return sum(sizes[keys] for x in family for keys in _list_leaves(x, sizes))
+    def may_be_blocks(family: Family) -> bool:
+        inside = {keys for place in family for keys in _list_leaves(place, sizes)}
+        are_tables = {*map("/".join, inside)} <= {*model.tables}
+        # Plain layers that are alike, such as a head's, yield to compound ones.
+        yields = is_plain and _rank(family, sizes)[0]
+        return len(family[0]) > 1 and (chained <= inside or yields) and not are_tables
 
     lists = _iter_families(params, lambda name, _: name.isdecimal() or None)
-    family = max(lists, key=weigh, default=[])
-    layers = {keys: int(x[-1]) for x in family for keys in _list_leaves(x, sizes)}
-    chained = {keys for x in blocks.parameters.values() for keys in x.places}
-    if not (family and family[0][:-1] and chained <= layers.keys()):
+    candidates = filter(may_be_blocks, lists)
+    if not (family := max(candidates, key=lambda x: _rank(x, sizes), default=None)):
         return model
+    layers = {keys: int(x[-1]) for x in family for keys in _list_leaves(x, sizes)}
     path, count = "/".join(family[0][:-1]), max(layers.values()) + 1
     if chained == layers.keys() and path == use.path:
         blocks = replace(blocks, layers=layers)
@@ -205,14 +211,20 @@ def _list_leaves(place: Keys, names: Iterable[Keys]) -> list[Keys]:
     return [keys for keys in names if keys[: len(place)] == place]
 
 
+def _weigh(family: Family, sizes: Mapping[Keys, int]) -> int:
+    return sum(sizes[keys] for place in family for keys in _list_leaves(place, sizes))
+
+
+def _rank(family: Family, sizes: Mapping[Keys, int]) -> tuple[bool, int]:
+    """Puts layers that consist of layers before plain ones, such as those of a head."""
+    depths = (len(keys) - len(x) for x in family for keys in _list_leaves(x, sizes))
+    return max(depths, default=0) > 1, _weigh(family, sizes)
+
+
 def _choose_parameters(
     traced: Traced, params: Params, sizes: Mapping[Keys, int], numbered: list[Family]
 ) -> Parameters:
-    """Returns those of the largest candidate that is a chain, or raises NoLoopError."""
-
-    def weigh_family(family: Family) -> int:
-        subtrees = (functools.reduce(dict.__getitem__, x, params) for x in family)
-        return sum(math.prod(x.shape) for x in jax.tree.leaves([*subtrees]))
+    """Returns those of the best candidate that is a chain, or raises NoLoopError."""
 
     def weigh(parameters: Parameters) -> int:
         return sum(sizes[keys] for keys in {y for x in parameters for y in x.places})
@@ -220,13 +232,14 @@ def _choose_parameters(
     scans = iter_scanned(WeightTrace(traced, {}, opens_scans=True), None)
     stacks = ([*dict.fromkeys(chain.weights.values())] for chain in scans)
     scanned = max(stacks, key=weigh, default=[])
-    least = _MIN_SHARE * max(map(weigh_family, numbered), default=0)
     reason = ""
     families = _iter_families(params, _describe_shapes)
-    for family in sorted(families, key=weigh_family, reverse=True):
+    for family in sorted(families, key=lambda x: _rank(x, sizes), reverse=True):
+        around = (x for x in numbered if any(_list_leaves(y, family) for y in x))
+        least = _MIN_SHARE * max((_weigh(x, sizes) for x in around), default=0)
         # Parameters from other lists may join those of a small family.
-        if weigh_family(family) < max(weigh(scanned), least * _MIN_SHARE):
-            break
+        if _weigh(family, sizes) < max(weigh(scanned), least * _MIN_SHARE):
+            continue
         try:
             if weigh(parameters := _match_family(traced, family, sizes)) >= least:
                 return parameters

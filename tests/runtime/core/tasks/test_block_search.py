@@ -13,7 +13,7 @@ from flax import nnx
 
 import diamond
 from diamond.compiler.actors.stages.cut import StageFunction, cut_model
-from diamond.compiler.backend.compat import iter_equations
+from diamond.compiler.backend.compat import dce_jaxpr, iter_equations
 from diamond.compiler.parallelism.layers import block_loop
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.dsl.legality.finding import LegalityError
@@ -107,7 +107,9 @@ def test_a_run_without_use_for_blocks_looks_for_none():
 def test_shards_are_gathered_in_a_loop(name):
     program = own.compile_own(scheme_of(SHARDS), **MODELS[name])
     jaxpr = program.executables.trace_step(frozenset()).jaxpr.jaxpr
-    loops = [e for e in iter_equations(jaxpr) if e.primitive.name == "scan"]
+    # The weight of a loss is traced with a forward pass that nothing reads.
+    live, _ = dce_jaxpr(jaxpr, [True] * len(jaxpr.outvars))
+    loops = [e for e in iter_equations(live) if e.primitive.name == "scan"]
     assert [e.params["length"] for e in loops] == [DEPTH, DEPTH]
     assert all("all_gather" in str(e.params["jaxpr"]) for e in loops)
     assert_trains_as(program, train_as_written(name))

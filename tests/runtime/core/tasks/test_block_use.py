@@ -15,6 +15,7 @@ from flax import nnx
 from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.parallelism.layers import block_loop
 from diamond.dsl.vocabulary import Lora, Pipeline, Zero
+from diamond.runtime.core.tasks.task import make_task
 from tests.helpers import own_blocks as own
 from tests.helpers.own_blocks import Block, Deep
 from tests.helpers.shards import MODEL, cut_scheme, tokens_at
@@ -319,6 +320,34 @@ def test_the_name_of_the_list_changes_nothing(axes, settings):
 
     (losses, use), (other_losses, other_use) = describe("blocks"), describe("layers")
     assert use == other_use and losses == pytest.approx(other_losses, rel=1e-12)
+
+
+class Heavy(nnx.Module):
+    """Has numbered layers at both ends that outweigh its blocks."""
+
+    def __init__(self, rngs, widths=(8, 8, 8)):
+        linear = partial(nnx.Linear, rngs=rngs)
+        self.tables = nnx.List([nnx.Embed(999, 8, rngs=rngs) for _ in range(2)])
+        self.stack = nnx.List(
+            [nnx.Sequential(linear(8, n), jnp.tanh, linear(n, 8)) for n in widths]
+        )
+        top = linear(8, 99), linear(99, 99), linear(99, 99), linear(99, 16)
+        self.top = nnx.Sequential(*top)
+
+    def __call__(self, x):
+        x = self.tables[0](x) + self.tables[1](x)
+        for block in self.stack:
+            x = x + block(x)
+        return self.top(x)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("widths", [(8, 8, 8), (4, 8, 12)])
+def test_large_ends_are_not_taken_for_the_blocks(widths):
+    model, shapes = partial(Heavy, widths=widths), jax.eval_shape(dict, tokens_at(0))
+    task = make_task(scheme_of({"model"}), model=model, shapes=shapes, cuts_blocks=True)
+    assert (task.block_use.path, task.block_use.number) == ("stack", 3)
+    assert bool(task.block_use.obstacle) == (len({*widths}) > 1)
 
 
 class Appending(Block):
