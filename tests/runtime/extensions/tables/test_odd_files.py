@@ -20,7 +20,7 @@ from diamond.runtime.extensions.tables.description import apply_description
 from diamond.runtime.extensions.tables.files import foreign, foreign_process
 from diamond.runtime.extensions.tables.files.reading import Reading, open_new_rows
 from diamond.runtime.failures import DataError
-from diamond.runtime.upgrade.runs import read_origin
+from diamond.runtime.upgrade.runs import mark_inputs, read_origin
 from tests.helpers.cohorts import Tables
 from tests.runtime.extensions.tables.test_foreign import read, write, write_sheets
 
@@ -64,8 +64,8 @@ def test_labels_that_are_numbers_are_the_values(tables, in_process, ending):
         open_rows("where = [within(column = c, minimum = 1)]")
     # A run that began with the codes keeps them, also in its predictions.
     assert open_rows("event_class = 1", rules=FORMAT_3) == ([1, 2, 3], 1)
-    old = tables.open(SURVIVAL + "event_class = 1", "cox { }", rules=FORMAT_3)
-    assert old.fingerprint.preprocessing["format"] == 3
+    (tables.folder / "inputs.json").write_text(json.dumps(mark_inputs(FORMAT_3)))
+    assert read_origin(tables.folder).format == 3
     new = Table("t0"), tables.folder, "t0.*", ["x"], [], Reading()
     assert open_new_rows(*new)[0][0].read_column("x").to_pylist() == [10, 20, 5]
     assert open_new_rows(*new, FORMAT_3)[0][0].read_column("x").to_pylist() == [1, 2, 3]
