@@ -146,7 +146,7 @@ def test_an_older_run_keeps_its_columns(tables, tmp_path, monkeypatch, is_served
     else:
         with monkeypatch.context() as patch:
             patch.setattr(loading, "read_origin", lambda _: Origin(2))
-            train(tmp_path, study.text, run)
+            diamond.run(load_text(study.text)[0], run, tmp_path, progress=False)
         result = diamond.run(load_text(text)[0], run, tmp_path, progress=False)
     assert result.steps > 1
     assert (list_terms(run), read_flow(run)) == (
