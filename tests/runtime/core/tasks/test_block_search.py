@@ -395,10 +395,13 @@ def test_other_blocks_stay_unrolled_and_are_recomputed(words):
     assert_trains_as_written(program, UNLIKE[words])
 
 
-REFUSED = UNLIKE | {
-    "batch statistics": FURTHER["statistics"],
-    "the activations of each": FURTHER["summed"],
-}
+@pytest.mark.slow
+def test_stages_update_batch_statistics_once_for_each_microbatch():
+    program = own.compile_own(scheme_of(STAGES), **FURTHER["statistics"])
+    assert_trains_as_written(program, FURTHER["statistics"], accumulate=2)
+
+
+REFUSED = UNLIKE | {"the activations of each": FURTHER["summed"]}
 
 
 @pytest.mark.fast_cases("no repeated layers")
