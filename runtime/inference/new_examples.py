@@ -344,6 +344,7 @@ def _read_table(
         merge_dicts(reading.forms for reading in readings),
     )
     source = source.resolve()  # symlinks that leave the root would be rejected
+    rules = _find_rules(run)
     blocks, as_written = open_new_rows(
         data,
         source.parent,
@@ -351,7 +352,7 @@ def _read_table(
         [name for encoder in encoders for name in encoder.layout.numbers],
         [name for encoder in encoders for name in encoder.layout.categories],
         saved,
-        _find_rules(run),
+        rules,
     )
     blocks = choose_types(blocks, data, run.scheme.model, run.scheme.train.precision)
     check_logarithms(blocks, encoders[0].layout.numbers, run.scheme.model)
@@ -360,8 +361,7 @@ def _read_table(
     if text:
         text.survey(blocks, data, notices.append, None)
     unseen = Counter[str]()
-    is_current = not _find_rules(run).lacks_cohorts
-    drops = is_current and drops_categories(data, run.scheme.model)
+    drops = not rules.lacks_cohorts and drops_categories(data, run.scheme.model)
     encoded = (
         read_new_rows(each, blocks, saved.kinds, unseen, drops) for each in encoders
     )

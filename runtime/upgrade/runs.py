@@ -1,4 +1,13 @@
-"""Finds out in which format a run began, and what follows for its scheme and data."""
+"""Finds out in which format a run began, and what follows for its scheme and data.
+
+`read_origin` takes an `Origin` from a run's checkpoints, `inputs.json` and privacy
+budget. A served run has only the number in its record, for `find_served_origin`.
+
+Whatever a setting can express, `Origin.restate` writes into the scheme, so that no
+other code sees a difference. `Origin.choose_rules` turns the rest into the `Rules` that
+readers follow. New checkpoints have today's format and replace the old ones, so
+`mark_inputs` keeps the first format in `inputs.json`.
+"""
 
 import contextlib
 import os

@@ -2,10 +2,10 @@
 
 The directory of such a run has format 1. Its model was trained on the data as that
 release read it, and other parsing could change the values. So the run keeps using these
-parsers. In them, pyarrow guesses the type of
-each column separately for each file, or for each part into which a large file is cut.
-Diamond's own conversion of text to numbers and times is skipped. Later stages recognize
-such a run by `Rules.guesses_types`.
+parsers. In them, pyarrow guesses the type of each column separately for each file, or
+for each part into which a large file is cut. Diamond's own conversion of text to
+numbers and times is skipped. Later stages recognize such a run by its rule
+`guesses_types`.
 """
 
 import pyarrow as pa

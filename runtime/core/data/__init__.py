@@ -13,11 +13,10 @@ Data gets from its files to a training step in this order:
    federated run. `source.py` says what a kind of data must provide for that.
 4. `prefetch.py` reads the next batches while the devices compute.
 
-`rules.py` says how a resumed run departs from a new one.
-`explain.py` describes data for `diamondc explain`, and `row_tally.py` counts
-distinct rows for a site's policy. `compact.py` packs a batch that has to cross a link.
-`place.py` says where in its data a resumed run goes on.
-Tables have their own folder, `runtime/extensions/tables/`.
+`rules.py` says how a resumed run departs from a new one, and `place.py` where in its
+data it goes on. `explain.py` describes data for `diamondc explain`, and `row_tally.py`
+counts distinct rows for a site's policy. `compact.py` packs a batch that has to cross a
+link. Tables have their own folder, `runtime/extensions/tables/`.
 """
 
 from diamond.runtime.core.data.array_dataset import LocalDataset as LocalDataset

@@ -69,7 +69,7 @@ def find_blocks(
     """
     params = trace_init(model.init)
     variables = trace_init(model.variables.init) if model.variables else {}
-    sizes = {keys: math.prod(x.shape) for keys, x in flatten_mapping(params).items()}
+    sizes = _count_values(params)
     trace_loss = functools.partial(_trace_loss, model, objective, shapes, sizes)
     training = trace_loss(variables)
     numbered = [*_iter_families(params, _find_stem)]
@@ -134,7 +134,7 @@ def list_unlike_blocks(model: FunctionalModule) -> FunctionalModule:
     """
     blocks, use, params = model.router, model.block_use, trace_init(model.init)
     assert isinstance(blocks, TracedBlocks)
-    sizes = {keys: math.prod(x.shape) for keys, x in flatten_mapping(params).items()}
+    sizes = _count_values(params)
     places = [x.places for x in blocks.parameters.values()]
     chained = {keys for x in places for keys in x}
     is_plain = all(x[0][-2:] != x[-1][-2:] for x in places)
@@ -209,6 +209,10 @@ def _iter_families(
 
 def _list_leaves(place: Keys, names: Iterable[Keys]) -> list[Keys]:
     return [keys for keys in names if keys[: len(place)] == place]
+
+
+def _count_values(params: Params) -> dict[Keys, int]:
+    return {keys: math.prod(x.shape) for keys, x in flatten_mapping(params).items()}
 
 
 def _weigh(family: Family, sizes: Mapping[Keys, int]) -> int:

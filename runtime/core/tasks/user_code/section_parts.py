@@ -51,7 +51,7 @@ from diamond.compiler.step.weighted_loss import apply_weight_factor, pop_weight_
 from diamond.dsl.legality.parallelism.pipeline_module import HostObstacle
 
 Updates = dict[Keys, jax.Array]
-_get_metrics = attrgetter("metrics")
+_get_metrics, _get_stacks = attrgetter("metrics"), attrgetter("blocks")
 
 
 class _Outcome(NamedTuple):
@@ -200,7 +200,7 @@ def _divide_outcome(
             raise NoSectionsError(HostObstacle.UPDATES)
         if not any(reads):
             early.add(keys)
-    _, reads = find_read(sections.head, attrgetter("blocks"))
+    _, reads = find_read(sections.head, _get_stacks)
     if any(itertools.compress(reads, is_sent)):
         raise NoSectionsError(HostObstacle.UPDATES)
     return is_sent, early
@@ -221,7 +221,6 @@ def _make_parts(
     # With `jit`, the blocks of a stage and the passes of a schedule share their traces.
     embed, block = (jax.jit(x, inline=True) for x in (sections.embed, sections.block))
     head = jax.jit(sections.head, static_argnums=3, inline=True)
-    select_stacks = attrgetter("blocks")
 
     def pack(arrays: list[jax.Array]) -> jax.Array:
         sent = [*itertools.compress(arrays, is_sent)]
@@ -249,7 +248,7 @@ def _make_parts(
         layers = {**(place.variables or {}), BLOCKS: join_trees(params, variables)}
         apply = functools.partial(block, layers, batch=batch, index=place.index)
         y = checkpoint_block(apply, remat)(unpack(x, batch))
-        stacks = head(layers, y, batch, select_stacks) if variables else {}
+        stacks = head(layers, y, batch, _get_stacks) if variables else {}
         updates = {keys: stack[place.index] for keys, stack in stacks.items()}
         return (pack(y), None), _update(variables, updates)
 
