@@ -1,17 +1,13 @@
 # Every target does its own set-up: Python >= 3.14 and make are all it takes.
 #
 #   make demo                     train on the digits over 8 virtual devices
-#   make test                     the cheap tests, and a whole run on each engine
-#   make test-merge               all other tests but the slow ones; TESTS=... selects
-#   make test-sample              the slow ones that .ci/sample names
-#   make test-changed             slow tests of the last change, or of all SINCE=COMMIT
+#   make test                     the fast tests, and a whole run on each engine
+#   make test-gate                what every merge runs besides; TESTS=... selects
+#   make test-all                 all tests; in parts with SHARE=1/4, SHARE=2/4, ...
 #   make test-gpu                 kernels and drawn schemes on one NVIDIA GPU
 #   make sweep SEED=5000 COUNT=9  many seeds for each test of drawn cases
-#   make test-all                 all tests; in parts with SHARE=1/4, SHARE=2/4, ...
-#   make quick                    in 90 seconds, what is about the files you changed
 #   make coverage                 the share of each package's lines that a merge tests
-#   make durations                measure anew which tests are cheap
-#   make sample                   measure anew which slow ones every merge runs
+#   make tiers TESTS=...          measure anew which tests are fast, or in the gate
 #   make docs                     build the manual as a site, in build/docs/site
 #   make test PYTHON=python3.15   the same on another interpreter
 #   make test UV=                 install with pip, even if uv is there
@@ -36,15 +32,15 @@ RUN = runs/demo-$(shell date +%Y%m%d-%H%M%S)
 PIP_INSTALL := $(BIN)/python -m pip --disable-pip-version-check install --quiet --no-compile
 INSTALL := $(if $(UV),"$(UV)" pip install --quiet --python $(BIN)/python,$(PIP_INSTALL))
 ADD_COMPILER := $(INSTALL) --no-deps -c .ci/compilers.lock --target
-WITH_EXTRAS = PYTHONPATH="$(CURDIR)/$(VENV)/torch:$(CURDIR)/$(VENV)/jupyter:$(CURDIR)/$(VENV)/ray$(MORE_EXTRAS)"
+WITH_EXTRAS = PYTHONPATH="$(CURDIR)/$(VENV)/torch:$(CURDIR)/$(VENV)/ray$(MORE_EXTRAS)"
 MEASURE = CHECKOUT="$(CURDIR)" COVERAGE_PROCESS_START="$(CURDIR)/.ci/coverage.ini" \
   COVERAGE_FILE="$(CURDIR)/.cache/coverage/$(1)"
 PYTEST := $(BIN)/python -m pytest -n $(WORKERS) --dist worksteal
 # Slow tests often wait for other processes or for a thin link, so they get one more worker.
 SLOW_PYTEST := $(BIN)/python -m pytest -n $$(($(WORKERS) + 1)) --dist worksteal -rfEs
 
-TESTING := quick test test-merge test-sample test-changed test-gpu sweep test-all
-.PHONY: $(TESTING) coverage durations sample
+TESTING := test test-gate test-gpu sweep test-all
+.PHONY: $(TESTING) coverage tiers
 .PHONY: demo environment extras compilers check docs bench frontier format clean
 
 demo: $(STAMP)
@@ -54,22 +50,12 @@ environment: $(STAMP)
 
 # What was compiled is kept for the next time.
 $(TESTING): export JAX_COMPILATION_CACHE_DIR ?= $(CURDIR)/.cache/compiled
-quick: $(STAMP)
-	$(BIN)/ruff check
-	$(PYTEST) -m "not slow" --changed --within 70
-
 test: $(STAMP)
-	$(PYTEST) -m "not slow and not merge"
+	$(PYTEST) -m fast
 
-test-merge: $(STAMP)
-	$(PYTEST) -m merge $(TESTS)
-
-test-sample: extras
-	$(WITH_EXTRAS) $(SLOW_PYTEST) -m sample $(TESTS)
-
-test-changed: extras
-	$(WITH_EXTRAS) $(SLOW_PYTEST) --concerned $(NUM_CONCERNED) \
-	  $(if $(SINCE),--since $(SINCE))
+test-gate: extras
+	$(WITH_EXTRAS) $(SLOW_PYTEST) -m gate --concerned $(NUM_CONCERNED) \
+	  $(if $(BASE),--base $(BASE)) $(TESTS)
 
 # The workers share the GPU, and XLA compiles as it does for users. XLA's own cache is
 # off, since it fails under several writers. Without a GPU, the tests would pass on the CPU.
@@ -88,25 +74,20 @@ test-all: MORE_EXTRAS = :$(CURDIR)/$(VENV)/loaders:$(CURDIR)/$(VENV)/timm
 test-all: extras $(VENV)/loaders $(VENV)/timm
 	$(WITH_EXTRAS) $(PYTEST) --seed $(SEED) $(if $(SHARE),--share $(SHARE))
 
-# Under TESTS, a tier may have no case, for which pytest's status is 5. A gap in the gate
-# must not stop these targets, since `make sample` is there to close it.
-coverage: TIER = --ignore tests/test_gate.py $(TESTS) || [[ $$? == 5 ]]
+# Under TESTS, a tier may have no case, for which pytest's status is 5.
 coverage: extras
 	rm -rf .cache/coverage && mkdir -p .cache/coverage
-	$(call MEASURE,fast) $(PYTEST) -m "not slow" $(TIER)
-	$(call MEASURE,sample) $(WITH_EXTRAS) $(PYTEST) -m sample $(TIER)
+	$(call MEASURE,fast) $(PYTEST) -m fast $(TESTS) || [[ $$? == 5 ]]
+	$(call MEASURE,gate) $(WITH_EXTRAS) $(PYTEST) -m gate $(TESTS) || [[ $$? == 5 ]]
 	$(BIN)/python -m tests.helpers.line_coverage
 
-sample: coverage
-	$(call MEASURE,slow) $(WITH_EXTRAS) $(PYTEST) --measure-slow $(TESTS)
-	$(BIN)/python -m tests.helpers.choose_sample
-
-# A case may be cheap only because a costly one has compiled for it. The second run, which
-# lacks the costly ones, finds those.
-durations: $(STAMP)
-	rm -f .ci/durations
-	$(PYTEST) -m "not slow" --record-durations
-	$(PYTEST) -m "not slow and not merge" --record-durations
+# A gap in the gate must not stop this target, since it is there to close it.
+tiers: extras
+	rm -rf .cache/measured
+	cp .ci/branches.pth $(VENV)/lib/python*/site-packages
+	$(WITH_EXTRAS) $(SLOW_PYTEST) --measure -m "gate or not slow" \
+	  --deselect tests/test_gate.py $(TESTS)
+	$(BIN)/python -m tests.helpers.choose_tiers
 
 # Only slow tests need these.
 extras: $(VENV)/torch $(VENV)/jupyter $(VENV)/ray compilers

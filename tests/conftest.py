@@ -1,4 +1,4 @@
-"""What every test shares: eight virtual devices, golden files, and the quick loop."""
+"""What every test shares: eight virtual devices, golden files, and stored releases."""
 
 import atexit
 import gc
@@ -10,7 +10,6 @@ import shutil
 import signal
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
@@ -19,17 +18,14 @@ import pytest
 
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
 from diamond.dsl.vocabulary.registry import FAMILIES
-from tests.helpers.changes import changed_modules, is_about
-from tests.helpers.deadline import skip_after
 from tests.releases import archives
 
 # A plugin comes after those that it imports, whose assertions pytest rewrites.
 pytest_plugins = [
     "tests.helpers.tiers",
     "tests.helpers.covers",
-    "tests.helpers.sample",
     "tests.helpers.concerned",
-    "tests.helpers.choose_sample",
+    "tests.helpers.measuring",
     "tests.helpers.shares",
     "tests.helpers.skips",
     "tests.helpers.sweeps",
@@ -158,7 +154,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
         "unsteady: a slow test that needs a quiet machine or the internet, "
-        "which `make test-changed` leaves out",
+        "which no change brings into the gate",
     )
 
 
@@ -168,63 +164,16 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         action="store_true",
         help="write the golden files anew instead of holding the results against them",
     )
-    parser.addoption(
-        "--changed",
-        action="store_true",
-        help="run only the tests that are about files changed since the last commit, "
-        "or by it where nothing is changed",
-    )
-    parser.addoption(
-        "--within",
-        type=float,
-        metavar="SECONDS",
-        help="skip the tests that are not done by then",
-    )
 
 
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Leaves out files that are not about a change, before they are imported."""
-    if not config.getoption("--changed") or collection_path.suffix != ".py":
-        return None
-    return None if is_about(collection_path, changed_modules()) else True
-
-
-def pytest_collection_modifyitems(
-    config: pytest.Config, items: list[pytest.Item]
-) -> None:
-    """Takes all tests, the longest first, or those that are about a change."""
-    if config.getoption("--changed"):
-        modules = {f"[{module}]" for module in changed_modules()}
-        items[:] = [
-            item
-            for item in items
-            if "test_doctests.py::test_examples" not in item.nodeid
-            or any(item.nodeid.endswith(module) for module in modules)
-        ]
-    else:
-        # Whole runs, which take longest, stand beside this file: were they last, one
-        # worker would wait for the other.
-        items.sort(key=lambda item: item.path.parent != Path(__file__).parent)
-        # The simulator's stories take minutes in a single case.
-        items.sort(key=lambda item: item.path.parent.name != "simulation")
-        # One slow case of this test resumes thousands of runs, and outlasts them all.
-        items.sort(key=lambda item: "::test_json_of_other_types[" not in item.nodeid)
-
-
-STARTED = time.monotonic()
-
-
-@pytest.hookimpl(wrapper=True, trylast=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    """Skips what is not done in time."""
-    within = item.config.getoption("--within")
-    if within is None:
-        return (yield)
-    with skip_after(STARTED + within - time.monotonic()):
-        return (yield)
-
-
-pytest_runtest_setup = pytest_runtest_call  # fixtures train, too
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Puts the longest tests first, so that no worker waits for them at the end."""
+    # Whole runs stand beside this file.
+    items.sort(key=lambda item: item.path.parent != Path(__file__).parent)
+    # The simulator's stories take minutes in a single case.
+    items.sort(key=lambda item: item.path.parent.name != "simulation")
+    # One slow case of this test resumes thousands of runs, and outlasts them all.
+    items.sort(key=lambda item: "::test_json_of_other_types[" not in item.nodeid)
 
 
 @pytest.fixture(autouse=True)

@@ -40,12 +40,10 @@ def run_ci(tmp_path):
 def test_the_gate_also_runs_on_the_newest_python(run_ci, tmp_path):
     done = run_ci()
     assert done.returncode == 0
-    assert done.stdout.splitlines()[-5:] == [
+    assert done.stdout.splitlines()[-3:] == [
         "make test",
-        "make test-merge",
-        "make test-sample",
+        "make test-gate",
         f"make test PYTHON={tmp_path}/.ci/python3.15",
-        "make test-changed",
     ]
 
 

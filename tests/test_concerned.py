@@ -1,15 +1,14 @@
-"""After the gate, a merge runs a few of the slow tests that concern its change."""
+"""A merge adds to the gate a few of the other tests that concern its change."""
 
 import re
 import subprocess
 
 import pytest
 
-from tests.helpers.changes import Change, read_change
+from tests.helpers.changes import read_change
 from tests.helpers.concerned import Candidate, measure_distance, order_by_change
 from tests.helpers.plugins import run_pytest
 
-HOUR = 3600
 SLOW = """
 import pytest
 
@@ -33,65 +32,77 @@ def test_in_the_gate():
 
 
 @pytest.fixture
-def commit(tmp_path, monkeypatch):
-    """Returns a function that commits files at a given hour. None deletes a file."""
+def git(tmp_path, monkeypatch):
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
 
     def git(*arguments):
         identity = ["-c", "user.name=test", "-c", "user.email="]
         subprocess.run(["git", *identity, *arguments], cwd=tmp_path, check=True)
 
-    def commit(hour, files):
+    git("init", "--quiet", "--initial-branch=main")
+    return git
+
+
+@pytest.fixture
+def commit(git, tmp_path):
+    """Returns a function that commits files. None deletes a file."""
+
+    def commit(files):
         for name, text in files.items():
             path = tmp_path / name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.unlink() if text is None else path.write_text(text)
-        monkeypatch.setenv("GIT_COMMITTER_DATE", f"{10**9 + hour * HOUR} +0000")
         git("add", "--", *files)
-        git("commit", "--quiet", "--message", f"at {hour}")
+        git("commit", "--quiet", "--message", "a change")
 
-    git("init", "--quiet")
     return commit
 
 
-def test_the_change_is_the_last_hours_of_the_history(commit, tmp_path):
-    commit(0, {"a.py": "1\n2\n3\n", "moves.py": "same\n", "goes.py": "gone\n"})
-    commit(1, {"old.py": "old\n"})
-    commit(10, {"a.py": "1\nnew\n3\n", "moves.py": None, "moved.py": "same\n"})
-    commit(12, {"ä b.md": "text\n", "binary.npz": "\0", "goes.py": None})
+def test_the_change_is_what_follows_the_merge_base(git, commit, tmp_path):
+    commit({"a.py": "1\n2\n3\n", "moves.py": "same\n", "goes.py": "gone\n"})
+    commit({"old.py": "old\n"})
+    git("branch", "topic")
+    commit({"old.py": "changed by others meanwhile\n"})
+    git("switch", "--quiet", "topic")
+    commit({"a.py": "1\nnew\n3\n", "moves.py": None, "moved.py": "same\n"})
+    commit({"ä b.md": "text\n", "binary.npz": "\0", "goes.py": None})
     (tmp_path / "untracked.py").write_text("1\n")
     changes = read_change(tmp_path)
-    assert changes["a.py"].lines == {2}
-    assert {file: change.age for file, change in changes.items()} == {
-        "a.py": 2,
-        "ä b.md": 1,
-        "binary.npz": 1,
-        "untracked.py": 0,
-    }
+    assert changes["a.py"] == {2}
+    assert changes.keys() == {"a.py", "ä b.md", "binary.npz", "untracked.py"}
     assert read_change(tmp_path, "HEAD~3").keys() == {"old.py", *changes}
     with pytest.raises(pytest.UsageError, match="no-such-commit"):
         read_change(tmp_path, "no-such-commit")
 
 
-def test_a_shallow_clone_is_refused(commit, tmp_path):
-    commit(0, {"a.py": "1\n"})
-    commit(10, {"a.py": "2\n"})
-    clone = ["git", "clone", "--quiet", "--depth=1", tmp_path.as_uri(), "clone"]
-    subprocess.run(clone, cwd=tmp_path, check=True)
-    with pytest.raises(pytest.UsageError, match="too shallow"):
-        read_change(tmp_path / "clone")
+def test_commits_on_main_count_until_they_are_pushed(git, commit, tmp_path):
+    commit({"a.py": "1\n"})
+    git("update-ref", "refs/remotes/origin/main", "HEAD")
+    commit({"b.py": "1\n"})
+    assert read_change(tmp_path).keys() == {"b.py"}
+    git("update-ref", "refs/remotes/origin/main", "HEAD")
+    assert not read_change(tmp_path)
 
 
-def test_a_small_late_change_goes_before_large_earlier_ones(tmp_path):
+def test_a_clone_that_lacks_the_merge_base_is_refused(git, commit, tmp_path):
+    commit({"a.py": "1\n"})
+    git("switch", "--quiet", "--create", "topic")
+    commit({"a.py": "2\n"})
+    git("clone", "--quiet", "--depth=1", "--no-single-branch", tmp_path.as_uri(), "new")
+    with pytest.raises(pytest.UsageError, match=r"no merge base.*--unshallow"):
+        read_change(tmp_path / "new")
+
+
+def test_changed_files_take_turns_and_the_larger_change_begins(tmp_path):
     (tmp_path / "tests/runtime").mkdir(parents=True)
     candidates, changes = [], {}
-    for name, age, size in (("early", 3, 500), ("late", 1, 3)):
+    for name, size in (("few", 3), ("many", 500)):
         file = f"tests/runtime/test_{name}.py"
         (tmp_path / file).touch()
-        candidates += [Candidate(f"{name}{x}", file, range(0)) for x in range(3)]
-        changes[f"runtime/{name}/a.py"] = Change(frozenset(range(size)), age)
+        candidates += [Candidate(f"{name}{x}", file, range(0)) for x in range(2)]
+        changes[f"runtime/{name}/a.py"] = set(range(size))
     order = order_by_change(candidates, changes, tmp_path)
-    assert order == ["late0", "early0", "late1", "late2", "early1", "early2"]
+    assert order == ["many0", "few0", "many1", "few1"]
 
 
 @pytest.mark.parametrize(
@@ -118,25 +129,26 @@ def test_names_and_imports_say_what_a_test_concerns(tmp_path, test, text, distan
     )
 
 
-def test_a_few_run_and_the_others_are_printed(commit, tmp_path):
+def test_a_few_run_and_the_others_are_printed(git, commit, tmp_path):
     def run(*options):
-        status, output = run_pytest(tmp_path, "concerned", "-rp", *options)
-        assert status == 0, output
+        options += ("-p", "tests.helpers.tiers", "-m", "gate", "-rp")
+        status, output = run_pytest(tmp_path, "concerned", *options)
+        assert status in (0, pytest.ExitCode.NO_TESTS_COLLECTED), output
         chosen, left_out = (
             re.findall(r"^  tests/a/test_(\S+::\S+)$", text, re.M)
-            for text in output.split("slow tests left out")
+            for text in output.split("further tests left out")
         )
         passed = re.findall(r"^PASSED tests/a/test_(\S+)", output, re.M)
         assert sorted(passed) == sorted(chosen)
         return [chosen, left_out]
 
     names = ("buckets", "edited", "unrelated")
-    commit(0, {f"tests/a/test_{name}.py": SLOW for name in names})
-    commit(10, {"notes.md": "text\n"})
+    commit({".ci/tiers": ""} | {f"tests/a/test_{name}.py": SLOW for name in names})
+    git("switch", "--quiet", "--create", "topic")
+    commit({"notes.md": "text\n"})
     assert run("--concerned=5") == [[], []]
     edited = SLOW.replace("as before", "edited")
     commit(
-        20,
         {
             "runtime/extensions/buckets/lease.py": "new\n",
             "tests/a/test_edited.py": edited,

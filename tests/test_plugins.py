@@ -1,4 +1,4 @@
-"""The suite's own plugins: unexpected skips, shares, tiers, covers and sweeps."""
+"""The suite's own plugins: unexpected skips, shares, covers and sweeps."""
 
 import re
 import shlex
@@ -7,7 +7,6 @@ import pytest
 
 from tests.helpers.plugins import run_pytest
 from tests.helpers.shares import parse_share
-from tests.helpers.tiers import DURATIONS
 
 SKIPS = """
 import pytest
@@ -21,39 +20,6 @@ def test_in_the_call():
 @pytest.mark.skip(reason="some day")
 def test_by_a_mark():
     pass
-"""
-COSTLY = """
-import pytest
-from tests.helpers import tiers
-
-spent = []
-tiers.measure_processor_time = lambda: sum(spent)
-
-@pytest.fixture(scope="module")
-def trained():
-    spent.append(5)
-
-def test_first_user(trained):
-    spent.append(1)
-
-def test_second_user(trained):
-    pass
-
-def test_cheap():
-    pass
-
-@pytest.mark.whole_run
-def test_whole():
-    spent.append(9)
-
-@pytest.mark.slow
-def test_slow():
-    spent.append(8)
-"""
-PRINT_TIMES = """
-def pytest_runtest_logreport(report):
-    if report.when == "call":
-        print("took", report.processor_time)
 """
 NUMBERED = """
 import pytest
@@ -154,20 +120,6 @@ def test_covers_keep_every_pair_or_value_and_mark_the_rest_slow(tmp_path):
     assert sorted(map("".join, kept["values"])) == ["ax1", "by2", "cz3"]
     assert re.findall(r"^test_some.py::test_named\[(.*)\]", output, re.M) == ["bx1"]
     assert "test_named has no case 'bx9'" in output
-
-
-def test_costly_cases_and_all_users_of_a_costly_fixture_wait_for_a_merge(tmp_path):
-    (tmp_path / ".ci").mkdir()
-    (tmp_path / "test_some.py").write_text(COSTLY)
-    (tmp_path / "conftest.py").write_text(PRINT_TIMES)
-    path = tmp_path / DURATIONS
-    path.write_text("test_other.py::test_not_run\ntest_some.py::test_cheap\n")
-    _, output = run_pytest(tmp_path, "tiers", "--record-durations")
-    assert re.findall(r"took (\d+)", output) == ["6", "5", "0", "9", "8"]
-    costly = re.findall(r"::test_(\w+)", path.read_text())
-    assert costly == ["not_run", "first_user", "second_user", "slow", "whole"]
-    _, output = run_pytest(tmp_path, "tiers", "--collect-only", "-q", "-m", "merge")
-    assert re.findall(r"::test_(\w+)", output) == ["first_user", "second_user"]
 
 
 @pytest.fixture

@@ -30,12 +30,12 @@ jobs:
       matrix:
         # The slow tests need Ray, which has no build for Python 3.15.
         include:
-          - {python: "3.14", targets: check docs test test-merge test-sample test-changed}
-          - {python: "3.15", targets: test test-merge}
+          - {python: "3.14", targets: check docs test test-gate}
+          - {python: "3.15", targets: test}
     steps:
       - uses: actions/checkout@v7
         with:
-          fetch-depth: 0 # `make test-changed` reads the history.
+          fetch-depth: 0 # `make test-gate` looks for the merge base.
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
@@ -44,9 +44,11 @@ jobs:
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - run: make ${{ matrix.targets }} PYTHON=python${{ matrix.python }}
         env:
-          SINCE: ${{ github.event.pull_request.base.sha || github.event.before }}
+          BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
       - if: matrix.python == '3.15'
-        run: .ci/installed
+        run: |
+          .venv-python3.15/bin/python -m pytest -n "$WORKERS" -m "gate and not slow"
+          .ci/installed
 
   everything:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

@@ -14,7 +14,7 @@ from tests.helpers.schemes import write_corpus
 
 
 @pytest.mark.slow
-@pytest.mark.sample
+@pytest.mark.gate
 @pytest.mark.usefixtures("fp64")
 @pytest.mark.sweep(count=100)
 def test_a_drawn_scheme_follows_the_reference(seed, tmp_path):

@@ -1,6 +1,8 @@
 """The tutorial for researchers runs in a Jupyter kernel as its page shows."""
 
 import json
+import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -18,8 +20,12 @@ def test_the_notebook_is_that_of_the_page(golden) -> None:
 
 
 @pytest.fixture
-def kernel(tmp_path):
+def kernel(tmp_path, monkeypatch):
     """A client of a kernel in this Python, whose sockets are files in a folder."""
+    # On the path of all tests, Flax would import IPython in every process.
+    jupyter = Path(sys.prefix, "jupyter")
+    monkeypatch.syspath_prepend(jupyter)
+    monkeypatch.setenv("PYTHONPATH", str(jupyter), prepend=os.pathsep)
     pytest.importorskip("ipykernel", reason="needs Jupyter")
     from jupyter_client import KernelManager
     from jupyter_client.kernelspec import KernelSpecManager

@@ -1,69 +1,28 @@
-"""What has changed in the checkout, and which files of tests import it."""
+"""What has changed in the checkout, and what a file of tests imports."""
 
-import functools
 import re
 import subprocess
 from pathlib import Path
-from typing import NamedTuple
 
 import pytest
 
 ROOT = Path(__file__).parent.parent.parent
 # These folders only gather the packages of one layer.
 GROUPS = ("backend", "base", "core", "extensions", "tools")
-ABOUT_ALL = {  # in less than a second
-    "tests.test_layout",
-    "tests.test_doctests",
-    "tests.dsl.test_doctests",
-    "tests.docs.test_named_files",
-}
-# Commits go straight onto `main`, so only their times tell which ones belong together.
-CHANGE_SECONDS = 4 * 3600
+MAIN = ("refs/remotes/origin/main", "refs/heads/main")
 
 
-class Change(NamedTuple):
-    """What has changed in a file.
+def read_change(checkout: Path, base: str | None = None) -> dict[str, set[int]]:
+    """Returns the changed lines of each file, unless it has only moved or is gone.
 
-    Attributes:
-        lines: The numbers of the new lines, and of those that precede deleted ones.
-        age: 0 for a change that is not committed, 1 for one in the last commit, and
-            so on.
+    The change is all that follows the merge base with `base`, committed or not. That is
+    by default the remote's `main`, or else the local one. A line counts as changed if
+    it is new, or precedes deleted ones.
     """
-
-    lines: frozenset[int]
-    age: int
-
-    def touches(self, lines: range) -> bool:
-        """Returns whether any of these lines has changed."""
-        return not self.lines.isdisjoint(lines)
-
-
-def read_change(checkout: Path, since: str | None = None) -> dict[str, Change]:
-    """Returns the files that differ from a commit, unless they only moved or are gone.
-
-    By default, the change has the commits of the `CHANGE_SECONDS` before the last one.
-    That depends on the history alone, so a fresh clone finds the same change at any
-    later time.
-    """
-    log = _git(checkout, "log", "--first-parent", "--format=%H %ct")
-    commits = [line.split() for line in log]
-    began = int(commits[0][1]) - CHANGE_SECONDS
-    since = since or next((x for x, seconds in commits if int(seconds) < began), None)
-    if not since and _git(checkout, "rev-parse", "--is-shallow-repository") == ["true"]:
-        raise pytest.UsageError(
-            "this clone is too shallow to tell what has changed: "
-            "run `git fetch --unshallow`, or name a commit in --since"
-        )
-    since = since or commits[-1][0]
-    lines = _read_diff(checkout, since)
-    ages = dict.fromkeys(_git(checkout, "diff", "--name-only", "HEAD", "--"), 0)
-    # A slash, which is no file's name, stands before the files of each commit.
-    options = ["--first-parent", "--name-only", "--format=tformat:/"]
-    age = 0
-    for line in _git(checkout, "log", *options, f"{since}..HEAD", "--"):
-        age += line == "/"
-        ages.setdefault(line, age)
-    return {file: Change(frozenset(x), ages.get(file, 0)) for file, x in lines.items()}
+    branches = _git(checkout, "for-each-ref", "--format=%(refname)", *MAIN)
+    base = base or next((name for name in MAIN if name in branches), "HEAD")
+    [commit] = _git(checkout, "merge-base", "HEAD", base)
+    return _read_diff(checkout, commit)
 
 
 def _read_diff(checkout: Path, commit: str) -> dict[str, set[int]]:
@@ -88,14 +47,6 @@ def _read_diff(checkout: Path, commit: str) -> dict[str, set[int]]:
     return changed
 
 
-@functools.cache
-def changed_modules() -> frozenset[str]:
-    """Returns the modules changed since the last commit, or by it if there are none."""
-    files = _git(ROOT, "status", "--porcelain", "--no-renames", "--untracked-files=all")
-    paths = [line[3:] for line in files] or _git(ROOT, "diff", "--name-only", "HEAD~1")
-    return frozenset(map(to_module, paths))
-
-
 def to_module(path: str) -> str:
     """Names a file as it is imported, such as `tests.compiler.test_nested`."""
     name = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
@@ -112,14 +63,6 @@ def list_imports(text: str) -> set[str]:
     return named
 
 
-def is_about(test: Path, modules: frozenset[str]) -> bool:
-    """Whether a file of tests was changed, or names one of the changed modules."""
-    own = to_module(test.relative_to(ROOT).as_posix())
-    if own in modules or own in ABOUT_ALL:
-        return True
-    return not list_imports(test.read_text(encoding="utf-8")).isdisjoint(modules)
-
-
 def _git(checkout: Path, *arguments: str) -> list[str]:
     done = subprocess.run(
         ["git", "-c", "core.quotePath=false", *arguments],
@@ -128,5 +71,8 @@ def _git(checkout: Path, *arguments: str) -> list[str]:
     )
     if done.returncode:
         reason = done.stderr.decode(errors="replace").strip()
-        raise pytest.UsageError(f"git cannot tell what has changed: {reason}")
+        raise pytest.UsageError(
+            f"git cannot tell what has changed ({reason or 'no merge base'}): name a "
+            "commit in --base, or run `git fetch --unshallow` in a shallow clone"
+        )
     return [line.decode(errors="replace") for line in done.stdout.splitlines()]

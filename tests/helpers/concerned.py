@@ -1,8 +1,8 @@
-"""A pytest plugin: `--concerned 12` runs the 12 slow tests closest to the last change.
+"""A pytest plugin: `--concerned 12` adds to the gate the 12 tests closest to a change.
 
-Each slow function takes part with its first case that the gate lacks. The changed files
-take turns to choose, the latest ones most often, and each chooses its closest tests
-first. Whatever concerns the change but does not fit is printed, to be run by hand.
+Each function takes part with its first case that the gate lacks. The changed files take
+turns to choose, and each chooses its closest tests first. Whatever concerns the change
+but does not fit is printed, to be run by hand.
 """
 
 import functools
@@ -15,15 +15,15 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.helpers.changes import GROUPS, Change, list_imports, read_change, to_module
-from tests.helpers.sample import get_file
+from tests.helpers.changes import GROUPS, list_imports, read_change, to_module
+from tests.helpers.tiers import get_file, get_tier
 
 # These folders are too large to say what a test in them is about.
 LAYERS = {"compiler", "diamond", "dsl", "helpers", "runtime", "tests", *GROUPS}
 
 
 class Candidate(NamedTuple):
-    """A slow case, and the lines of its function.
+    """A case that the gate lacks, and the lines of its function.
 
     Attributes:
         is_in_gate: Whether the gate runs another case of the same function.
@@ -68,7 +68,7 @@ def measure_distance(test: str, changed: str, checkout: Path) -> int | None:
 
 
 def order_by_change(
-    candidates: Sequence[Candidate], changes: Mapping[str, Change], checkout: Path
+    candidates: Sequence[Candidate], changes: Mapping[str, set[int]], checkout: Path
 ) -> list[str]:
     """Returns the cases that concern the changed files, the closest first."""
     # A file's first function comes before any other file's second one.
@@ -78,17 +78,16 @@ def order_by_change(
         places[each] = seen[each.file]
         seen[each.file] += 1
     turns: dict[str, tuple[int, int]] = {}
-    for changed, change in changes.items():
+    for changed, lines in changes.items():
         distances = {file: measure_distance(file, changed, checkout) for file in seen}
         ranks = {}
         for each, place in places.items():
             if (distance := distances[each.file]) is not None:
-                is_edited = each.file == changed and change.touches(each.lines)
+                is_edited = each.file == changed and not lines.isdisjoint(each.lines)
                 ranks[each.case] = (not is_edited, each.is_in_gate, distance, place)
         for number, case in enumerate(sorted(ranks, key=ranks.__getitem__), start=1):
-            # The earlier a file has changed, the longer it waits between its turns.
             # Within one turn, the file with more changed lines chooses first.
-            turn = number * (change.age + 1), -len(change.lines)
+            turn = number, -len(lines)
             turns[case] = min(turn, turns.get(case, turn))
     return sorted(turns, key=lambda case: (turns[case], case))
 
@@ -97,7 +96,7 @@ def _list_candidates(items: Iterable[Any]) -> list[Candidate]:
     first, in_gate = {}, set()
     for item in items:
         function = item.nodeid.partition("[")[0]
-        if item.get_closest_marker("sample") or not item.get_closest_marker("slow"):
+        if get_tier(item) != "all":
             in_gate.add(function)
         else:
             first.setdefault(function, item)
@@ -114,10 +113,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--concerned",
         type=int,
         metavar="COUNT",
-        help="run only so many slow tests, which concern the last change",
+        help="add so many tests to the gate, which concern the change",
     )
     parser.addoption(
-        "--since", metavar="COMMIT", help="with --concerned, where the change begins"
+        "--base", metavar="COMMIT", help="with --concerned, what the change merges into"
     )
 
 
@@ -127,18 +126,19 @@ def pytest_configure(config: pytest.Config) -> None:
         "long: a slow test that takes about a minute or more, which no merge runs",
     )
     if config.getoption("--concerned") is not None:
-        # A wrong `--since` is reported here, before any worker starts.
-        changes = read_change(config.rootpath, config.getoption("--since"))
+        # A wrong `--base` is reported here, before any worker starts.
+        changes = read_change(config.rootpath, config.getoption("--base"))
         config.pluginmanager.register(_Selector(changes))
 
 
 class _Selector:
     """Selects in each worker, and prints in the process that gets their reports."""
 
-    def __init__(self, changes: Mapping[str, Change]) -> None:
+    def __init__(self, changes: Mapping[str, set[int]]) -> None:
         self._changes = changes
         self._cases: dict[str, list[str]] = {"chosen": [], "left out": []}
 
+    # This comes after the tiers' marks, and before `-m` selects by them.
     def pytest_collection_modifyitems(
         self, config: pytest.Config, items: list[pytest.Item]
     ) -> None:
@@ -153,9 +153,9 @@ class _Selector:
         left_out = [case for case in order if case not in chosen]
         self._cases = {"chosen": chosen, "left out": left_out}
         getattr(config, "workeroutput", {})["concerned"] = self._cases
-        others = [item for item in items if item.nodeid not in chosen]
-        config.hook.pytest_deselected(items=others)
-        items[:] = [item for item in items if item.nodeid in chosen]
+        for item in items:
+            if item.nodeid in chosen:
+                item.add_marker("gate")
 
     @pytest.hookimpl(optionalhook=True)
     def pytest_testnodedown(self, node: Any) -> None:
@@ -163,18 +163,13 @@ class _Selector:
         output = getattr(node, "workeroutput", {})
         self._cases = output.get("concerned", self._cases)
 
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        # A change of the manual, for example, may concern no slow test.
-        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED:
-            session.exitstatus = pytest.ExitCode.OK
-
     # Failures come after this, so that a long list does not hide them.
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_terminal_summary(self, terminalreporter: Any) -> Any:
         terminalreporter.line(f"changed files: {len(self._changes)}")
         for outcome, cases in self._cases.items():
             terminalreporter.line(
-                f"slow tests {outcome}, the closest first: {len(cases)}"
+                f"further tests {outcome}, the closest first: {len(cases)}"
             )
             for case in cases:
                 terminalreporter.line(f"  {case}")

@@ -2,7 +2,7 @@
 
     python -m tests.helpers.line_coverage
 
-The first column is for the cases that are not slow, and the second for the whole gate.
+The first column is for the fast cases, and the second for the whole gate.
 `.cache/coverage/html` then shows which lines the gate misses.
 """
 
@@ -12,10 +12,10 @@ from pathlib import Path
 
 from coverage import Coverage, CoverageData
 
+from tests.helpers.branches import SOURCES
 from tests.helpers.changes import GROUPS, ROOT
 
 FOLDER = ROOT / ".cache/coverage"
-SOURCES = ("compiler", "diamond", "dsl", "grammar", "runtime")
 
 
 def combine_tier(tier: str) -> CoverageData:
@@ -50,17 +50,17 @@ def main() -> None:
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     gate = Coverage(data_file=None, config_file=False)
     sources = list_sources()
-    for tier in ("fast", "sample"):
+    for tier in ("fast", "gate"):
         gate.get_data().update(combine_tier(tier))
         for source in sources:
             _, lines, _, missing, _ = gate.analysis2(str(source))
             for package in (name_package(source), "total"):
                 counts[package][tier] += len(lines) - len(missing)
                 counts[package]["lines"] += len(lines) * (tier == "fast")
-    print(f"{'package':28}{'lines':>8}{'not slow':>10}{'gate':>8}")
+    print(f"{'package':28}{'lines':>8}{'fast':>10}{'gate':>8}")
     for package, count in sorted(counts.items()):
         lines = max(count["lines"], 1)
-        shares = f"{count['fast'] / lines:10.1%}{count['sample'] / lines:8.1%}"
+        shares = f"{count['fast'] / lines:10.1%}{count['gate'] / lines:8.1%}"
         print(f"{package:28}{count['lines']:8,}{shares}")
     gate.html_report(list(map(str, sources)), directory=str(FOLDER / "html"))
     print(f"the lines that the gate misses: {FOLDER / 'html/index.html'}")

@@ -8,8 +8,6 @@ from collections.abc import Generator
 
 import pytest
 
-from tests.helpers import deadline
-
 # How the reasons begin.
 EXPECTED = (
     # Extras that are too large for the lock.
@@ -34,8 +32,6 @@ EXPECTED = (
     "needs Neovim",
     "needs setpriv",
     "needs the Hugging Face hub",
-    # `--within`
-    deadline.REASON,
 )
 
 

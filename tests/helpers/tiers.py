@@ -1,54 +1,59 @@
-"""A pytest plugin: divides the cases that are not slow by their processor time.
+"""A pytest plugin: puts each case into one of three tiers, `fast`, `gate` and `all`.
 
-`.ci/durations` names the cases that cost more than `LIMIT`. It has no seconds, since
-those would change with every measurement. A named case gets the mark `merge`, which
-moves it from `make test` to `make test-merge`. Any other case is cheap or new, and
-stays. So does a case with the mark `whole_run`, since cheap cases alone would never
-show that an engine's parts fit together.
-
-`--record-durations` measures the cases that run, adds the costly ones to the file and
-removes the cheap ones. The time of a case includes the processes that it waited for. It
-also includes every shared fixture that it uses, whichever case set that up, since the
-case would pay for it when run alone.
+A case is fast unless it is marked `slow` or `.ci/tiers` lists it. That file has the
+tier of each costly case, and `choose_tiers.py` writes it from measurements. It has no
+seconds, since those would change every time. Two marks overrule it: `gate`, and
+`whole_run`, which keeps a case fast, since cheap cases alone never show that an
+engine's parts fit together.
 """
 
-import resource
-from collections.abc import Generator
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-DURATIONS = ".ci/durations"
-LIMIT = 0.2  # processor seconds
+TIERS = ".ci/tiers"
+GAPS = pytest.StashKey[list[str]]()
 
 
-def read_cases(path: Path) -> set[str]:
-    """Returns the node ids in a file, which has one on each line."""
-    if not path.exists():
-        return set()
-    return set(path.read_text(encoding="utf-8").splitlines())
+def get_file(case: str) -> str:
+    """Returns the path in a node id."""
+    return case.partition("::")[0]
 
 
-def measure_processor_time() -> float:
-    """Returns the seconds of this process and of its children that have ended."""
-    used = map(resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    return sum(each.ru_utime + each.ru_stime for each in used)
+def read_tiers(checkout: Path) -> dict[str, str]:
+    """Returns the tier of each listed case, by its node id."""
+    lines = (checkout / TIERS).read_text(encoding="utf-8").splitlines()
+    return {case: tier for tier, _, case in (line.partition(" ") for line in lines)}
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--record-durations",
-        action="store_true",
-        help=f"measure each case, and name the costly ones in {DURATIONS}",
-    )
+def get_tier(item: pytest.Item) -> str:
+    """Returns the tier that a collected case has been put into."""
+    return next(filter(item.get_closest_marker, ("fast", "gate")), "all")
+
+
+def list_gaps(
+    collected: Mapping[str, str], listed: Mapping[str, str], checkout: Path
+) -> list[str]:
+    """Says where the list does not fit the collected cases. Both map cases to tiers."""
+    files = set(map(get_file, collected))
+    in_gate = {get_file(case) for case, tier in collected.items() if tier != "all"}
+    gaps = [
+        f"{file} has no case in the gate: mark a short one `gate`"
+        for file in sorted(files - in_gate)
+    ]
+    # A file that exists but was not collected may have skipped for lack of a library.
+    return gaps + [
+        f"{case} does not exist: rename it in {TIERS}, or delete it there"
+        for case in sorted(listed.keys() - collected.keys())
+        if get_file(case) in files or not (checkout / get_file(case)).exists()
+    ]
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", f"merge: set from {DURATIONS}, never by hand")
+    config.addinivalue_line("markers", "fast: in `make test`; never set by hand")
+    config.addinivalue_line("markers", "gate: in `make test-gate`")
     config.addinivalue_line("markers", "whole_run: in `make test`, whatever it costs")
-    if config.getoption("--record-durations"):
-        config.pluginmanager.register(_Recorder())
 
 
 # The marks must be there before `-m` selects by them.
@@ -56,51 +61,17 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(
     config: pytest.Config, items: list[pytest.Item]
 ) -> None:
-    costly = read_cases(config.rootpath / DURATIONS)
+    listed = read_tiers(config.rootpath)
     for item in items:
-        is_placed = any(map(item.get_closest_marker, ("slow", "whole_run")))
-        if item.nodeid in costly and not is_placed:
-            item.add_marker(pytest.mark.merge)
-
-
-class _Recorder:
-    """Measures in each worker, and writes in the process that gets their reports."""
-
-    def __init__(self) -> None:
-        self._began = 0.0
-        self._fixtures: dict[str, float] = {}
-        self._measured: dict[str, float] = {}
-
-    def pytest_runtest_logstart(self) -> None:
-        self._began = measure_processor_time()
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_fixture_setup(self, fixturedef: Any) -> Generator[None, Any, Any]:
-        began = measure_processor_time()
-        value = yield
-        is_shared = fixturedef.scope != "function"
-        spent = measure_processor_time() - began if is_shared else 0.0
-        self._fixtures[fixturedef.argname] = spent
-        self._began += spent  # Otherwise its first case would pay for it twice.
-        return value
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self, item: Any) -> Generator[None, Any, Any]:
-        report = yield
-        shared = sum(self._fixtures.get(name, 0) for name in item.fixturenames)
-        report.processor_time = measure_processor_time() - self._began + shared
-        return report
-
-    def pytest_runtest_logreport(self, report: Any) -> None:
-        # The teardown is left out, since now and then it frees what all cases compiled.
-        if report.when == "call" and not report.skipped:
-            self._measured[report.nodeid] = report.processor_time
-
-    def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if hasattr(session.config, "workerinput"):
-            return
-        path = session.config.rootpath / DURATIONS
-        costly = read_cases(path) - self._measured.keys()
-        costly |= {case for case, seconds in self._measured.items() if seconds > LIMIT}
-        lines = [f"{case}\n" for case in sorted(costly)]
-        path.write_text("".join(lines), encoding="utf-8")
+        marks = {mark.name for mark in item.iter_markers()}
+        is_cheap = "whole_run" in marks or item.nodeid not in listed
+        if is_cheap and not marks & {"slow", "gate"}:
+            item.add_marker("fast")
+        elif listed.get(item.nodeid) == "gate":
+            item.add_marker("gate")
+    # With node ids or other seeds, a case that was not collected may still exist.
+    if config.getoption("--seed", None) is not None or "::" in "".join(config.args):
+        config.stash[GAPS] = []
+        return
+    collected = {item.nodeid: get_tier(item) for item in items}
+    config.stash[GAPS] = list_gaps(collected, listed, config.rootpath)

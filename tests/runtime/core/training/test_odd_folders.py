@@ -77,8 +77,7 @@ def in_time():
 
 def outcome(folder):
     """Returns how a run ends that takes a folder up: `goes on`, or its exit code."""
-    if signal.getsignal(signal.SIGALRM) is late:  # `make quick` has its own alarm
-        signal.alarm(60)
+    signal.alarm(60)
     try:
         CheckpointReader(folder / "checkpoints", warn=str).latest_step()
     except Failure as failure:

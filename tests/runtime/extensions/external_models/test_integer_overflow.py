@@ -30,7 +30,7 @@ class Hashing(torch.nn.Module):
             lambda a, b, products: products.sum(1) % 1000,
             10**6,
             True,
-            marks=pytest.mark.sample,
+            marks=pytest.mark.gate,
         ),
         (lambda a, b, _: (a * 1.5).long() * 1_000_000_007 % 1000, 30, True),
         (lambda a, b, _: (a * 1_000_003 + b) % 1024, 10**6, False),

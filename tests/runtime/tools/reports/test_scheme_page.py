@@ -85,7 +85,7 @@ def list_plans():
 
 
 @pytest.mark.slow
-@pytest.mark.sample
+@pytest.mark.gate
 @needs_chromium
 @pytest.mark.parametrize("is_dark", [False, True])
 def test_all_text_is_legible_and_stays_text(tmp_path, is_dark):

@@ -21,7 +21,7 @@ FILES = ["config.json", "model.safetensors", "tokenizer.json"]
 @pytest.mark.parametrize(
     ("name", "settings", "tolerance"),
     [
-        pytest.param("distilbert/distilgpt2", {}, 1e-10, marks=pytest.mark.sample),
+        pytest.param("distilbert/distilgpt2", {}, 1e-10, marks=pytest.mark.gate),
         # Whatever the precision, transformers computes a Llama's norms in fp32.
         ("HuggingFaceTB/SmolLM2-135M-Instruct", {"context": 64}, 2e-5),
     ],
