@@ -16,28 +16,22 @@ any numeric NumPy or `ml_dtypes` dtype, such as bfloat16 or int4. The decoder tr
 nothing, since the peer may belong to another organization.
 """
 
-import contextlib
 import functools
 import json
 import math
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, Field, dataclass, field, fields, is_dataclass
-from types import UnionType
 from typing import (
     Any,
     ClassVar,
     dataclass_transform,
-    get_args,
-    get_origin,
-    get_type_hints,
-    is_typeddict,
 )
 
 import ml_dtypes
 import numpy as np
 
-from diamond.runtime.base.storage.untrusted_json import parse_json
+from diamond.runtime.base.storage.untrusted_json import MAX_COUNT, from_json, parse_json
 
 Array = np.ndarray[Any, Any]
 Layouts = list[tuple[str, tuple[int, ...]]]  # the dtype's name and shape of each array
@@ -93,6 +87,7 @@ class Message:
 
     - A field whose default is None is left out as long as its value is None.
     - A field that is itself a dataclass contributes all its own fields.
+    - An integer is declared as a `Count`, so that its range is checked.
     - A trailing underscore is dropped, so that a key may be a Python keyword.
 
     Attributes:
@@ -103,7 +98,7 @@ class Message:
 
     Example:
         >>> class Greet(Message, kind="greet"):
-        ...     times: int
+        ...     times: Count
         ...     name: str | None = None
         >>> Greet(2).header
         {'kind': 'greet', 'times': 2}
@@ -180,7 +175,7 @@ def to_typed(message: Message, kinds: Mapping[str, type[Message]]) -> Message:
 
     Raises:
         FieldError: If a field without a default is missing, or a value does not have
-            the declared type. A field declared as `int` must lie between 0 and 2**53.
+            the declared type.
     """
     if not isinstance(message, RawMessage) or message.kind not in kinds:
         return message
@@ -192,7 +187,7 @@ def to_typed(message: Message, kinds: Mapping[str, type[Message]]) -> Message:
             return hint(*(read(x.name, x.type) for x in fields(hint)))  # type: ignore[operator]
         try:
             return from_json(message.values[key], hint)
-        except KeyError, TypeError:
+        except KeyError, ValueError:
             raise FieldError(message.kind, key) from None
 
     cls: Any = kinds[message.kind]
@@ -219,53 +214,9 @@ def _index_fields(kind: Any) -> dict[str, Field[Any]]:
     return {x.name.rstrip("_"): x for x in fields(kind) if x.name != "arrays"}
 
 
-def is_count(value: object, limit: int = 2**53) -> bool:
+def is_count(value: object, limit: int = MAX_COUNT) -> bool:
     """Returns whether a JSON value is an integer from 0 to `limit`."""
     return type(value) is int and 0 <= value <= limit
-
-
-def from_json(value: Any, hint: Any) -> Any:
-    """Returns a JSON value as the type `hint`, or raises `TypeError`.
-
-    A list becomes a tuple or a `NamedTuple` where the annotation has one. An `int` must
-    be a count, and unlike in Python, a boolean is no number.
-
-    Example:
-        >>> from typing import NamedTuple
-        >>> class Loss(NamedTuple):
-        ...     step: int
-        ...     value: float | None
-        >>> from_json([[2, 0.5], [4, None]], list[Loss])
-        [Loss(step=2, value=0.5), Loss(step=4, value=None)]
-    """
-    if _fits_unchanged(value, hint):
-        return value
-    origin = get_origin(hint)
-    parts = get_args(hint)
-    if origin is UnionType:
-        for part in parts:
-            with contextlib.suppress(TypeError):
-                return from_json(value, part)
-    elif isinstance(value, list | tuple):
-        if origin in (list, tuple):
-            return origin(from_json(item, parts[0]) for item in value)
-        if hasattr(hint, "_fields") and len(value) == len(hint._fields):
-            return hint(*map(from_json, value, hint.__annotations__.values()))
-    elif isinstance(value, dict):
-        if origin is dict:
-            return {key: from_json(item, parts[1]) for key, item in value.items()}
-        if is_typeddict(hint) and value.keys() >= hint.__required_keys__:
-            hints = get_type_hints(hint)
-            return {key: from_json(x, hints.get(key, Any)) for key, x in value.items()}
-    raise TypeError("a value has the wrong type")
-
-
-def _fits_unchanged(value: object, hint: object) -> bool:
-    if hint is int:
-        return is_count(value)
-    if hint is float:
-        return is_count(value) or type(value) is float
-    return hint is Any or type(value) is hint
 
 
 def encode_message(message: Message) -> list[memoryview]:

@@ -9,13 +9,14 @@ from dataclasses import field
 from typing import Any
 
 from diamond.runtime.actors.messages import Message, index_kinds
+from diamond.runtime.base.storage.untrusted_json import Count
 
 
 class Running(Message, kind="running"):
     """The member's process has started, and is about to compile its steps."""
 
     host: str
-    pid: int
+    pid: Count
 
 
 class Ready(Message, kind="sit"):
@@ -25,7 +26,7 @@ class Ready(Message, kind="sit"):
 class Saved(Message, kind="saved"):
     """The member has written the checkpoint of `step`."""
 
-    step: int
+    step: Count
 
 
 class Measured(Message, kind="measured"):
@@ -34,7 +35,7 @@ class Measured(Message, kind="measured"):
     If the data is divided among sites, `sites` has the metrics of each site.
     """
 
-    step: int
+    step: Count
     metrics: dict[str, Any]
     sites: list[dict[str, Any]] | None = None
 
@@ -49,7 +50,7 @@ class NonFinite(Message, kind="non_finite"):
         is_state: Whether the value is in the training state, as opposed to a loss.
     """
 
-    step: int
+    step: Count
     reason: str | None = None
     is_state: bool = field(kw_only=True)
 
@@ -73,7 +74,7 @@ class Failed(Message, kind="fail"):
     """The member exits with an error, whose text is `reason`, and the exit `code`."""
 
     reason: str
-    code: int
+    code: Count
 
 
 REPORTS = index_kinds(Running, Ready, Saved, Measured, NonFinite, Repeat, End, Failed)

@@ -42,6 +42,7 @@ from diamond.runtime.actors.decisions import Due
 from diamond.runtime.actors.ledger import LockstepLedger, ShardLedger
 from diamond.runtime.actors.messages import Array, Message, index_kinds
 from diamond.runtime.actors.rounds.witnesses import take_means, take_medians
+from diamond.runtime.base.storage.untrusted_json import Count
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,13 +145,13 @@ class Instruction:
             that it missed, or that a stage has been given; see `step_scheduler.py`.
     """
 
-    attempt: int = 0
-    group: tuple[int, ...] = ()
-    rank: int = 0
-    clock: int = 0
-    step: int = 0
-    shard_ids: tuple[int, ...] = ()
-    newcomers: tuple[int, ...] = ()
+    attempt: Count = 0
+    group: tuple[Count, ...] = ()
+    rank: Count = 0
+    clock: Count = 0
+    step: Count = 0
+    shard_ids: tuple[Count, ...] = ()
+    newcomers: tuple[Count, ...] = ()
     restores: bool = False
     receives_state: bool = False
     sends_state: bool = False
@@ -158,8 +159,8 @@ class Instruction:
     evaluates: bool = False
     ends_run: bool = False
     sends_replica: bool = False
-    best_step: int | None = None
-    left_out: tuple[int, ...] = ()
+    best_step: Count | None = None
+    left_out: tuple[Count, ...] = ()
     catches_up: bool = False
 
     def with_due(self, due: Due) -> Instruction:
@@ -198,13 +199,13 @@ class Instruct(Message):
     arrays: Sequence[Array] = ()
     history: str | None = None
     keys: Any = None
-    generation: int | None = None
+    generation: Count | None = None
     memo: dict[str, Any] | None = None
-    members: dict[str, int] | None = None
+    members: dict[str, Count] | None = None
     loss: float | None = None
-    loss_step: int | None = None
+    loss_step: Count | None = None
     evaluation: dict[str, float] | None = None
-    evaluated_step: int | None = None
+    evaluated_step: Count | None = None
 
 
 class Train(Instruct, kind="train"):
@@ -225,7 +226,7 @@ class Contribute(Message, kind="meet"):
         arrays: The operand of each collective.
     """
 
-    attempt: int
+    attempt: Count
     last: bool
     ops: tuple[Any, ...] = ()
     arrays: Sequence[Array] = ()
@@ -253,7 +254,7 @@ class Done(Message, kind="done"):
     converged: bool | None = None
     arrays: Sequence[Array] = ()
     metrics: dict[str, list[float]] = field(default_factory=dict)
-    posted: dict[str, int] | None = None
+    posted: dict[str, Count] | None = None
 
 
 class ShareState(Message, kind="give"):
@@ -279,7 +280,7 @@ class AskForHost(Message, kind="ask_for_host"):
 class Assign(Message, kind="assign"):
     """The coordinator gives a member the `host` whose stage it is to compile."""
 
-    host: int
+    host: Count
 
 
 class Passed(Message, kind="passed"):
@@ -301,13 +302,13 @@ class StageMessage(Message, kind="post"):
 
     is_logged = False  # These are too many to log, and decide nothing.
 
-    sender: int
-    to: tuple[int, ...]
+    sender: Count
+    to: tuple[Count, ...]
     topic: str
     arrays: Sequence[Array] = ()
     text: str | None = None
-    generation: int = 0
-    serials: tuple[int, ...] | None = None
+    generation: Count = 0
+    serials: tuple[Count, ...] | None = None
 
 
 FROM_MEMBER = index_kinds(

@@ -18,6 +18,7 @@ uses them too.
 from collections.abc import Sequence
 
 from diamond.runtime.actors.messages import Array, Message, index_kinds
+from diamond.runtime.base.storage.untrusted_json import Count
 
 
 class Compute(Message, kind="train"):
@@ -27,10 +28,10 @@ class Compute(Message, kind="train"):
     of `later`, which has their ids and steps.
     """
 
-    shard_id: int
-    step: int
+    shard_id: Count
+    step: Count
     arrays: Sequence[Array] = ()
-    later: tuple[tuple[int, int], ...] | None = None
+    later: tuple[tuple[Count, Count], ...] | None = None
 
 
 class Evaluate(Message, kind="evaluate"):
@@ -40,7 +41,7 @@ class Evaluate(Message, kind="evaluate"):
     empty if the message only ends the run.
     """
 
-    step: int
+    step: Count
     ends: bool
     arrays: Sequence[Array] = ()
 

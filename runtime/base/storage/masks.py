@@ -11,19 +11,24 @@ import base64
 import hashlib
 import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from msgspec import field
+
 from diamond.runtime.base.storage import files
-from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.storage.untrusted_json import (
+    StoredRecord,
+    from_json,
+    parse_json,
+    to_json,
+)
 from diamond.runtime.failures import SetupError, format_reason, wrap_os_errors
 
 MASKS_FILE, MAX_MASKS_BYTES = "masks.json", 2**16
 
 
-@dataclass
-class MasksFile:
+class MasksFile(StoredRecord):
     """The contents of `masks.json`. They are not secret, since no key is stored.
 
     Attributes:
@@ -43,7 +48,7 @@ class MasksFile:
     def write(self, run_dir: Path) -> None:
         """Saves the file, or raises `SetupError`."""
         with wrap_os_errors(f"{run_dir / MASKS_FILE} cannot be written"):
-            files.write_atomic(run_dir, MASKS_FILE, json.dumps(asdict(self)).encode())
+            files.write_atomic(run_dir, MASKS_FILE, to_json(self).encode())
 
 
 def name_roster(offers: Sequence[Any]) -> str:
@@ -66,13 +71,12 @@ def read_masks(run_dir: Path) -> MasksFile:
     """
     try:
         data = files.read_regular(run_dir, MASKS_FILE, MAX_MASKS_BYTES)
-        masks = MasksFile(**parse_json(data))
-        check_type(dict, masks.transcripts)
-        if not check_type(str, masks.roster).isprintable():
+        masks: MasksFile = from_json(parse_json(data), MasksFile)
+        if not masks.roster.isprintable():
             raise ValueError("the code has control characters")
     except FileNotFoundError:
         return MasksFile()
-    except (OSError, ValueError, TypeError) as error:
+    except (OSError, ValueError) as error:
         raise SetupError(
             f"{run_dir / MASKS_FILE} cannot be read: {format_reason(error)}; restore "
             "it, or delete it to compare the sites' code and train from step 0 again, "

@@ -10,7 +10,10 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from diamond.runtime.base.storage import files
-from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.storage.untrusted_json import (
+    from_json,
+    parse_json,
+)
 
 FOLDER = "sites"
 LOSS_FILE = "packet_loss.json"
@@ -61,14 +64,7 @@ def write_packet_loss(run_dir: Path, losses: Sequence[PacketLoss]) -> None:
 
 def read_packet_loss(run_dir: Path) -> tuple[PacketLoss, ...]:
     """Returns the recorded losses, or none if the file is missing or damaged."""
-    with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
+    with contextlib.suppress(OSError, ValueError):
         data = files.read_regular(run_dir / FOLDER, LOSS_FILE, MAX_FILE_BYTES)
-        return tuple(
-            PacketLoss(
-                share=check_type(float, row["share"]),
-                has_bbr=check_type(bool, row["has_bbr"]),
-                site=None if row["site"] is None else check_type(int, row["site"]),
-            )
-            for row in parse_json(data)
-        )
+        return tuple(from_json(parse_json(data), list[PacketLoss]))
     return ()

@@ -5,7 +5,19 @@ message that names its source.
 """
 
 import json
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
+
+MAX_COUNT = 2**53  # A float holds every count up to this one exactly.
+Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_COUNT)]
+
+
+class StoredRecord(msgspec.Struct, forbid_unknown_fields=True):
+    """The base of what is read, changed and written back, such as a privacy budget.
+
+    An unknown key is an error, since a damaged key would otherwise reset its field.
+    """
 
 
 def parse_json(data: bytes) -> Any:
@@ -18,6 +30,25 @@ def parse_json(data: bytes) -> Any:
         return json.loads(data)
     except RecursionError as error:
         raise ValueError("nested too deeply") from error
+
+
+def from_json(value: Any, hint: Any) -> Any:
+    """Returns parsed JSON as the type `hint`, such as a dataclass or a list of tuples.
+
+    Only a `StoredRecord` refuses keys that it does not declare. A boolean is no number.
+
+    Raises:
+        ValueError: If a value does not fit. The text names its place, and quotes
+            no value.
+
+    Example:
+        >>> from_json({"a": [2, 0.5]}, dict[str, tuple[Count, float]])
+        {'a': (2, 0.5)}
+        >>> from_json([2, True], list[Count])
+        Traceback (most recent call last):
+        msgspec.ValidationError: Expected `int`, got `bool` - at `$[1]`
+    """
+    return msgspec.convert(value, hint, str_keys=True)
 
 
 def check_type[T](cls: type[T], value: Any) -> T:
@@ -38,6 +69,11 @@ def check_type[T](cls: type[T], value: Any) -> T:
     return value
 
 
+def to_json(value: Any, indent: int | None = None) -> str:
+    """Serializes a value that may hold a `StoredRecord`."""
+    return json.dumps(value, indent=indent, default=msgspec.structs.asdict)
+
+
 def to_json_line(data: Any) -> str:
     """Serializes `data` as one line of strict JSON, with null for non-finite floats.
 
@@ -50,12 +86,5 @@ def to_json_line(data: Any) -> str:
 
 
 def check_count(value: Any) -> int:
-    """Returns `value` after checking that it is a count that a float holds exactly.
-
-    Raises:
-        TypeError: If it is no integer.
-        ValueError: If it is negative or too large.
-    """
-    if not 0 <= check_type(int, value) <= 2**53:
-        raise ValueError("a count is out of range")
-    return int(value)
+    """Returns `value` if it is a `Count`, or raises `ValueError`."""
+    return msgspec.convert(value, Count)

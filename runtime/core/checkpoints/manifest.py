@@ -20,7 +20,10 @@ from typing import Any
 
 from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import MANIFEST_FILE, MAX_MANIFEST_BYTES
-from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.storage.untrusted_json import (
+    from_json,
+    parse_json,
+)
 from diamond.runtime.base.storage.visibility import wait_until_visible
 from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.upgrade.metadata import upgrade_meta
@@ -276,22 +279,7 @@ def _encode(manifest: Manifest) -> bytes:
 def _decode(data: bytes) -> Manifest:
     """Parses untrusted JSON, checking the type of each field but not the digest."""
     content = parse_json(data)
-    leaves = tuple(
-        LeafRecord(
-            check_type(str, leaf["name"]),
-            check_type(str, leaf["dtype"]),
-            tuple(check_type(int, size) for size in check_type(list, leaf["shape"])),
-        )
-        for leaf in check_type(list, content["leaves"])
-    )
-    records = tuple(
-        FileRecord(
-            check_type(str, file["path"]),
-            check_type(int, file["bytes"]),
-            check_type(str, file["sha256"]),
-        )
-        for file in check_type(list, content["files"])
-    )
-    step = check_type(int, content["step"])
-    meta = check_type(dict, content["meta"])
-    return Manifest(step, meta, leaves, records, check_type(int, content["format"]))
+    manifest: Manifest = from_json(content, Manifest)
+    if "format" not in content:  # Only a new manifest gets the default.
+        raise ValueError("it names no format")
+    return manifest

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from diamond.runtime.base.storage.untrusted_json import check_count
+from diamond.runtime.base.storage.untrusted_json import Count, check_count
 
 
 class BatchSize(NamedTuple):
@@ -24,9 +24,9 @@ class BatchSize(NamedTuple):
     no other one's place. `context` is 1 for other data than text.
     """
 
-    first: int
-    rows: int
-    context: int
+    first: Count
+    rows: Count
+    context: Count
 
 
 class Place(NamedTuple):

@@ -17,20 +17,24 @@ not import JAX, so reading these files needs no slow import.
 """
 
 import contextlib
-import json
 import math
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
+
+from msgspec import field
+from msgspec.structs import asdict
 
 from diamond.dsl.vocabulary import Policy
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.run_layout import LEDGER_FILE, PRIVACY_FILE
 from diamond.runtime.base.storage.untrusted_json import (
-    check_count,
+    Count,
+    StoredRecord,
     check_type,
+    from_json,
     parse_json,
+    to_json,
 )
 from diamond.runtime.failures import SetupError, format_reason
 
@@ -40,8 +44,7 @@ MAX_LEDGER_BYTES = 2**24
 ROW = "row"
 
 
-@dataclass
-class Booking:
+class Booking(StoredRecord):
     """The privacy that one run may spend, and the steps that it has used so far.
 
     Attributes:
@@ -64,25 +67,19 @@ class Booking:
 
     epsilon: float
     delta: float
-    steps: int
+    steps: Count
     sampling: dict[str, Any]
-    drawn: dict[str, int] = field(default_factory=dict)
+    drawn: dict[str, Count] = field(default_factory=dict)
     unit: str = ROW
     study: str = ""
     date: str = ""
-    evaluations: int = 0
-    evaluated: int = 0
+    evaluations: Count = 0
+    evaluated: Count = 0
 
     def __post_init__(self) -> None:
         for number in (self.epsilon, self.delta):
             if not 0 < number < math.inf:
                 raise ValueError("a number is out of range")
-        check_type(dict, self.sampling)
-        for text in (self.unit, self.study, self.date):
-            check_type(str, text)
-        drawn = check_type(dict, self.drawn).values()
-        for count in (self.steps, self.evaluations, self.evaluated, *drawn):
-            check_count(count)
 
     @property
     def num_drawn(self) -> int:
@@ -90,8 +87,7 @@ class Booking:
         return max(self.drawn.values(), default=0)
 
 
-@dataclass
-class Ledger:
+class Ledger(StoredRecord):
     """The contents of a `privacy.json` or of a policy's `.budget`.
 
     Attributes:
@@ -168,11 +164,8 @@ def read_ledger(path: Path) -> Ledger:
         data = check_type(dict, parse_json(text))
         if data["format"] not in range(1, FORMAT + 1):
             raise ValueError("a later release has written it")
-        runs = check_type(dict, data["runs"]).items()
-        bookings = {name: Booking(**each) for name, each in runs}
-        budgets = [
-            check_type(str, x) for x in check_type(list, data.get("budgets", []))
-        ]
+        bookings = from_json(data["runs"], dict[str, Booking])
+        budgets = from_json(data.get("budgets", []), list[str])
         return Ledger(bookings, check_type(dict, data["promise"]), budgets)
 
 
@@ -183,6 +176,6 @@ def edit_ledger(path: Path) -> Iterator[Ledger]:
         with _explain_errors(path):
             stack.enter_context(files.lock_directory(path.parent))
         yield (ledger := read_ledger(path))
-        text = json.dumps({"format": FORMAT, **asdict(ledger)}) + "\n"
+        text = to_json({"format": FORMAT, **asdict(ledger)}) + "\n"
         with _explain_errors(path):
             files.write_atomic(path.parent, path.name, text.encode())

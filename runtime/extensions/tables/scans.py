@@ -12,15 +12,19 @@ of the sites has no data and may lack that library.
 
 import itertools
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import numpy as np
+from msgspec import Meta
 from numpy.typing import NDArray
 
 from diamond.dsl.diagnostics.wording import escape_text
 from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.base.storage.untrusted_json import check_count, check_type
+from diamond.runtime.base.storage.untrusted_json import (
+    Count,
+    from_json,
+)
 from diamond.runtime.core.data.dataset import fold_name
 from diamond.runtime.core.data.source import ScanFormat
 
@@ -29,6 +33,22 @@ from diamond.runtime.core.data.source import ScanFormat
 # larger numbers is refused.
 MAX_VALUE = 3.5e38
 MAX_SUM = 1e100
+_Value = Annotated[float, Meta(ge=-MAX_VALUE, le=MAX_VALUE)]
+_Sum = Annotated[float, Meta(ge=0, le=MAX_SUM)]
+_Name = Annotated[str, Meta(pattern=r"\A[^\ud800-\udfff]*\Z")]  # valid Unicode
+_Names = list[_Name]
+_Sums = list[_Sum]
+_Gaps = dict[str, Count | None]
+_Scale = tuple[_Value, Annotated[float, Meta(ge=0, le=MAX_VALUE)]]
+_Targets = list[tuple[Any, Count]]
+# These are the parts of a `Scan` as a site must send them, with no field left out.
+_PARTS = (
+    tuple[_Names, list[Count], _Names, _Name, bool, bool],
+    tuple[Count, Count, _Sums, list[_Value], _Sums, list[_Names], _Targets, _Sum],
+    tuple[list[Count], list[tuple[_Name, dict[str, Count]]]],
+    tuple[_Gaps, dict[str, _Scale]],
+    tuple[_Gaps, dict[str, Any], dict[str, _Names], dict[str, dict[str, _Name]]],
+)
 
 
 class ColumnLayout(NamedTuple):
@@ -226,45 +246,33 @@ def check_scan(value: Any) -> None:
         Traceback (most recent call last):
         ValueError: a list has 0 entries, not 1
     """
-    try:
-        if len(_check_list(value)) == 5:
-            *value, extras = value
-            _check_extras(*_check_list(extras, 4))
-        if len(value) == 4:
-            *value, profile = value
-            _check_profile(*_check_list(profile, 2))
-        if len(value) == 3:
-            *value, remarks = value
-            _check_remarks(*_check_list(remarks, 2))
-        layout, stats = _check_list(value, 2)
-        numbers, widths, categories, target, *flags = _check_list(layout, 6)
-        for name in (*_check_list(numbers), *_check_list(categories), target):
-            _check_name(name)
-        width = sum(max(check_count(n), 1) for n in _check_list(widths, len(numbers)))
-        has_classes, has_text_target = (check_type(bool, flag) for flag in flags)
-        num_rows, num_train, *moments, names, targets, weight = _check_list(stats, 8)
-        if check_count(num_train) > check_count(num_rows):
-            raise ValueError("more training rows than rows")
-        _check_number(weight, 0, MAX_SUM)
-        # A count is at most the number of rows, or their total weight plus a margin for
-        # rounding.
-        most = max(num_train, weight * (1 + 1e-6))
-        ranges = (0, most), (-MAX_VALUE, MAX_VALUE), (0, MAX_SUM)
-        for values, (lowest, highest) in zip(moments, ranges, strict=True):
-            for each in _check_list(values, width if moments[0] else 0):
-                _check_number(each, lowest, highest)
-        for values in _check_list(names, len(categories)):
-            for name in _check_list(values):
-                _check_name(name)
-        for pair in _check_list(targets, None if has_classes else 0):
-            label, count = _check_list(pair, 2)
-            check_count(count)
-            if has_text_target:
-                _check_name(label)
-            else:
-                _check_number(label, -MAX_VALUE, MAX_VALUE)
-    except TypeError as error:
-        raise ValueError(str(error)) from error
+    parts = from_json(value, Annotated[list[Any], Meta(min_length=2, max_length=5)])
+    layout, stats, *rest = map(from_json, parts, _PARTS)
+    for _, scales, *_ in rest[2:]:  # Under masked sums, the extras name empty scales.
+        from_json([x for x in scales.values() if x != []], list[_Scale])
+    layout, stats = ColumnLayout(*layout), TableStats(*stats)
+    if stats.num_train > stats.num_rows:
+        raise ValueError("more training rows than rows")
+    # A count is at most the number of rows, or their total weight plus a margin for
+    # rounding.
+    most = max(stats.num_train, stats.total_weight * (1 + 1e-6))
+    if max(stats.counts, default=0) > most:
+        raise ValueError("a number is out of range")
+    _check_length(layout.widths, len(layout.numbers))
+    for moments in parts[1][2:5]:
+        _check_length(moments, layout.numeric_width if stats.counts else 0)
+        if int in map(type, moments):  # NumPy would compute with integers.
+            raise ValueError("a moment is no float")
+    _check_length(stats.categories, len(layout.categories))
+    if not layout.has_classes:
+        _check_length(stats.target_counts, 0)
+    labels = [label for label, _ in stats.target_counts]
+    from_json(labels, list[_Name] if layout.has_text_target else list[_Value])
+
+
+def _check_length(values: Sequence[Any], length: int) -> None:
+    if len(values) != length:
+        raise ValueError(f"a list has {len(values)} entries, not {length}")
 
 
 def align_scan(scan: Scan, layout: ColumnLayout) -> Scan:
@@ -340,50 +348,3 @@ def _find_order(names: Sequence[str], wanted: Sequence[str]) -> list[int] | None
         if sorted(order) == list(range(len(names))):
             return order
     return None
-
-
-def _check_profile(gaps: Any, scales: Any) -> None:
-    for share in check_type(dict, gaps).values():
-        check_count(0 if share is None else share)
-    for scale in check_type(dict, scales).values():
-        mean, spread = _check_list(scale, 2)
-        _check_number(mean, -MAX_VALUE, MAX_VALUE)
-        _check_number(spread, 0, MAX_VALUE)
-
-
-def _check_extras(gaps: Any, scales: Any, labels: Any, codes: Any) -> None:
-    _check_profile(gaps, {k: x for k, x in check_type(dict, scales).items() if x != []})
-    pairs = (check_type(dict, each) for each in check_type(dict, codes).values())
-    for names in (*check_type(dict, labels).values(), *([*x.values()] for x in pairs)):
-        for name in _check_list(names):
-            _check_name(name)
-
-
-def _check_remarks(unmatched: Any, declarations: Any) -> None:
-    for key in _check_list(unmatched):
-        check_count(key)
-    for declaration in _check_list(declarations):
-        name, positions = _check_list(declaration, 2)
-        _check_name(name)
-        for position in check_type(dict, positions).values():
-            check_count(position)
-
-
-def _check_list(value: Any, length: int | None = None) -> list[Any]:
-    values: list[Any] = check_type(list, value)
-    if length not in (None, len(values)):
-        raise ValueError(f"a list has {len(values)} entries, not {length}")
-    return values
-
-
-def _check_name(value: Any) -> None:
-    try:
-        check_type(str, value).encode()
-    except UnicodeEncodeError:
-        raise ValueError("a name is not valid Unicode") from None
-
-
-def _check_number(value: Any, lowest: float, highest: float) -> None:
-    # NaN fails every comparison, so it is refused too.
-    if not lowest <= check_type(float, value) <= highest:
-        raise ValueError("a number is out of range")

@@ -16,7 +16,7 @@ A coordinator that is only behind its sites needs no such round of answers, and
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

@@ -14,6 +14,7 @@ end may send Cancel.
 from collections.abc import Sequence
 
 from diamond.runtime.actors.messages import Array, Message, index_kinds
+from diamond.runtime.base.storage.untrusted_json import Count
 from diamond.runtime.federation.messages.checkpoint_id import CheckpointId
 
 # A transfer is for the coordinator's copy, for that copy once training has
@@ -30,7 +31,7 @@ PIECES_IN_FLIGHT = 4
 class TransferMessage(Message):
     """The base of the messages that belong to the transfer `token`."""
 
-    token: int
+    token: Count
 
 
 class RequestCheckpoint(TransferMessage, kind="ask parcel"):
@@ -42,11 +43,11 @@ class RequestCheckpoint(TransferMessage, kind="ask parcel"):
         start: The number of bytes that the coordinator has from an earlier transfer.
     """
 
-    step: int
+    step: Count
     history: str
     purpose: str
     has_inputs: bool
-    start: int
+    start: Count
 
 
 class AnnounceCheckpoint(TransferMessage, kind="parcel"):
@@ -60,7 +61,7 @@ class AnnounceCheckpoint(TransferMessage, kind="parcel"):
     """
 
     lacks: list[str]
-    inputs: int
+    inputs: Count
     fingerprint: str
     is_from_other_replica: bool = False
 
@@ -75,11 +76,11 @@ class OfferCheckpoint(TransferMessage, kind="offer parcel"):
         fingerprint: As in `AnnounceCheckpoint`.
     """
 
-    step: int
+    step: Count
     history: str
     lacks: list[str]
-    replica: int | None
-    kept_step: int | None
+    replica: Count | None
+    kept_step: Count | None
     fingerprint: str
 
 
@@ -90,7 +91,7 @@ class AcceptCheckpoint(TransferMessage, kind="accept parcel"):
         start: The number of bytes that the site has from an earlier transfer.
     """
 
-    start: int
+    start: Count
 
 
 class CheckpointPiece(TransferMessage, kind="parcel piece"):

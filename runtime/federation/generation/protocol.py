@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from diamond.runtime.actors.messages import Array, Message, index_kinds
+from diamond.runtime.base.storage.untrusted_json import Count
 
 # A site names only a key of this table. The phrases can follow the words "site 2".
 FAILURES = {
@@ -35,7 +36,7 @@ class DecodingRequest(Message):
 class Pause(DecodingRequest, kind="pause"):
     """A stage is to answer with its weights after `step` steps, before it trains on."""
 
-    step: int
+    step: Count
 
 
 class Decode(DecodingRequest, kind="decode"):
@@ -51,11 +52,11 @@ class Decode(DecodingRequest, kind="decode"):
         arrays: What the previous stage has returned for these tokens.
     """
 
-    start: int
-    tokens: list[int]
-    length: int
+    start: Count
+    tokens: list[Count]
+    length: Count
     sampling: list[Any]
-    vocab_size: int
+    vocab_size: Count
     uses_adapters: bool
     arrays: Sequence[Array] = ()
 
@@ -72,7 +73,7 @@ class Resume(DecodingRequest, kind="resume"):
 class Decoded(Message, kind="decoded"):
     """A stage replies with its activations, a token, a key of `FAILURES` or nothing."""
 
-    token: int | None = None
+    token: Count | None = None
     failure: str | None = None
     arrays: Sequence[Array] = ()
 

@@ -8,6 +8,8 @@ name, the *history*, which tells the two apart.
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from diamond.runtime.base.storage.untrusted_json import Count
+
 
 class CheckpointId(NamedTuple):
     """One state of a run. In JSON, it is the list `[step, history]`.
@@ -21,7 +23,7 @@ class CheckpointId(NamedTuple):
             has None, and no training resumes from that.
     """
 
-    step: int
+    step: Count
     history: str | None
 
 

@@ -64,6 +64,7 @@ from diamond.runtime.actors.rounds.protocol import (
     ShareState,
     StageMessage,
 )
+from diamond.runtime.base.storage.untrusted_json import Count
 from diamond.runtime.base.system.plugin_errors import is_module_name, list_package_files
 from diamond.runtime.extensions.external_models.pretrained.digests import (
     UnequalBaseError,
@@ -95,14 +96,14 @@ DAMAGED = "damaged"
 class TrainingStart(NamedTuple):
     """A start of training, and the revision of the record that it has made."""
 
-    revision: int
+    revision: Count
     history: str
 
 
 class Evaluation(NamedTuple):
     """The held-out metrics of a step, with None for any that is not finite."""
 
-    step: int
+    step: Count
     metrics: dict[str, float | None]
 
 
@@ -142,20 +143,20 @@ class Offer(Message, kind="scheme"):
 
     text: str
     run: str
-    format: int = 2
-    restarts: int = 0
+    format: Count = 2
+    restarts: Count = 0
     tokenizer: str | None = None
     model: Any = None
-    hosts: int | None = None
+    hosts: Count | None = None
     origin: CheckpointId | None = None
     base: dict[str, dict[str, str]] | None = None
     small_files: Any = field(default=None, kw_only=True)
     description: Any = field(default=None, kw_only=True)
     cut: str | None = field(default=None, kw_only=True)
     sizes: Any = field(default=None, kw_only=True)
-    revision: int | None = field(default=None, kw_only=True)
+    revision: Count | None = field(default=None, kw_only=True)
     starts: list[TrainingStart] | None = field(default=None, kw_only=True)
-    saved_step: int | None = field(default=None, kw_only=True)
+    saved_step: Count | None = field(default=None, kw_only=True)
     asks_for_data: bool | None = field(default=None, kw_only=True)
     adapters: Any = field(default=None, kw_only=True)
     plugins: dict[str, Any] = field(kw_only=True)
@@ -174,7 +175,7 @@ class Inventory(Message, kind="remains"):
     """
 
     run: str
-    restarts: int
+    restarts: Count
     saved: list[CheckpointId]
     memo: dict[str, Any]
 
@@ -187,7 +188,7 @@ class Fetch(Message, kind="fetch"):
     """
 
     name: str
-    start: int
+    start: Count
     token: str
 
 
@@ -293,7 +294,7 @@ class CatchUp(Message, kind="lap"):
     """
 
     from_: CheckpointId
-    to: int
+    to: Count
     history: str
     reports: bool
 
@@ -301,8 +302,8 @@ class CatchUp(Message, kind="lap"):
 class Means(Message, kind="means"):
     """The coordinator repeats the results of the exchange of `group` at `step`."""
 
-    step: int
-    group: tuple[int, ...]
+    step: Count
+    group: tuple[Count, ...]
     arrays: Sequence[Array] = ()
 
 
@@ -330,7 +331,7 @@ class SiteDone(Message, kind="done"):
     loss: float | None = field(kw_only=True)
     arrays: Sequence[Array] = ()
     metrics: dict[str, float] | None = None
-    posted: dict[str, int] | None = None
+    posted: dict[str, Count] | None = None
 
 
 class MaskedDone(Message, kind="done"):
@@ -348,8 +349,8 @@ class MetricSums(Message, kind="sums"):
     step.
     """
 
-    step: int
-    count: int
+    step: Count
+    count: Count
     sums: dict[str, float]
     arrays: Sequence[Array] = ()
     sketch: list[float] | None = None
@@ -358,8 +359,8 @@ class MetricSums(Message, kind="sums"):
 class MaskedSums(Message, kind="sums"):
     """A site reports its `MetricSums` under masks, with the sums as the first array."""
 
-    step: int
-    count: int
+    step: Count
+    count: Count
     arrays: Sequence[Array] = ()
 
 
@@ -426,11 +427,11 @@ class Finish(Message, kind="finish"):
         history: The history of the checkpoint that has the resulting model.
     """
 
-    steps: int
+    steps: Count
     loss: float | None
     metrics: dict[str, float | None]
     steps_per_second: float | None
-    best_step: int | None
+    best_step: Count | None
     evaluations: list[Evaluation]
     history: str | None
 
@@ -452,7 +453,7 @@ class HasModel(Message, kind="has model"):
     inputs. `inputs` is the size of that JSON in bytes.
     """
 
-    inputs: int
+    inputs: Count
 
 
 class SendModel(Message, kind="send model"):

@@ -16,13 +16,14 @@ file atomically, so reading needs no lock.
 import contextlib
 import hashlib
 import hmac
-import json
 import secrets
 import time
 from collections.abc import Collection, Iterator
-from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Self
+
+from msgspec import field
+from msgspec.structs import asdict
 
 from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.sites import (
@@ -33,7 +34,12 @@ from diamond.runtime.base.storage.sites import (
     label_sites,
 )
 from diamond.runtime.base.storage.steps_at_risk import StepRange
-from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.storage.untrusted_json import (
+    StoredRecord,
+    from_json,
+    parse_json,
+    to_json,
+)
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates
 from diamond.runtime.federation.network.addresses import name_this_host, parse_address
@@ -59,8 +65,7 @@ class NotServedError(SetupError):
     """`diamondc serve` has not opened a port for this run directory yet."""
 
 
-@dataclass(slots=True)
-class _Site:
+class _Site(StoredRecord):
     """A site's entry in the list. An empty string stands for a value that it lacks."""
 
     invited: str = ""  # the digest of the secret of its unused invitation
@@ -77,20 +82,23 @@ class _Site:
     gives_up: list[int] = field(default_factory=list)
     address: str = ""  # the coordinator's address, as far as the site has been told
 
+    def __post_init__(self) -> None:
+        if self.gives_up:
+            StepRange(*self.gives_up)  # This refuses any other number of steps.
+
     @property
     def is_enrolled(self) -> bool:
         """Whether the site's latest invitation is tied to a key."""
         return bool(self.used) and not self.invited and self.use != "returned"
 
 
-@dataclass(slots=True)
-class _List:
+class _List(StoredRecord):
     """The contents of `sites.json`."""
 
     name: str
     num_sites: int
     address: str
-    sites: dict[int, _Site] = field(default_factory=dict)
+    sites: dict[int, _Site]
     # These two are not in `_Site`, because they outlast a revocation.
     names: dict[int, str] = field(default_factory=dict)
     addresses: dict[int, str] = field(default_factory=dict)
@@ -155,7 +163,7 @@ class Authority:
                     seed = secrets.token_hex(_SEED_BYTES)
                     certificates.write_private(folder / KEY_FILE, seed.encode())
                 authority = cls(folder)
-                listing = _List(name, num_sites, str(default))
+                listing = _List(name, num_sites, str(default), sites={})
                 if not is_new:
                     former = authority._read()
                     listing.sites = former.sites
@@ -481,29 +489,14 @@ class Authority:
         with self._reading(LIST_FILE):
             data = files.read_regular(self._folder, LIST_FILE, MAX_LIST_BYTES)
             fields = check_version(parse_json(data), self._folder / LIST_FILE)
-            listing = _List(
-                check_type(str, fields["name"]),
-                check_type(int, fields["num_sites"]),
-                check_type(str, fields["address"]),
-            )
-            for site, entry in check_type(dict, fields["sites"]).items():
-                listing.sites[int(site)] = _Site(**entry)
-                for key, value in entry.items():
-                    check_type(type(getattr(_Site(), key)), value)
-                if steps := entry.get("gives_up"):
-                    StepRange(*(check_type(int, step) for step in steps))
-            for site, name in check_type(dict, fields.get("names", {})).items():
-                listing.names[int(site)] = check_type(str, name)
-            for site, address in check_type(dict, fields.get("addresses", {})).items():
-                listing.addresses[int(site)] = check_type(str, address)
-            listing.given_address = check_type(str, fields.get("given_address", ""))
+            listing: _List = from_json(fields, _List)
         for site, entry in listing.sites.items():
             # A stored list may not say which address a site knows.
             entry.address = entry.address or listing.find_target(site)
         return listing
 
     def _write(self, listing: _List) -> None:
-        text = json.dumps({"version": VERSION, **asdict(listing)}, indent=2) + "\n"
+        text = to_json({"version": VERSION, **asdict(listing)}, indent=2) + "\n"
         certificates.write_private(self._folder / LIST_FILE, text.encode())
 
     @contextlib.contextmanager
@@ -514,9 +507,9 @@ class Authority:
             files.lock_directory(self._folder),
         ):
             listing = self._read()
-            before = asdict(listing)
+            before = to_json(listing)
             yield listing
-            if asdict(listing) != before:
+            if to_json(listing) != before:
                 self._write(listing)
 
 

@@ -17,6 +17,7 @@ from typing import Any, Self
 
 from diamond.runtime.actors.messages import Layouts, Message
 from diamond.runtime.base.storage import files, presence
+from diamond.runtime.base.storage.untrusted_json import Count
 from diamond.runtime.base.system.background import run_in_background
 from diamond.runtime.failures import SetupError, wrap_os_errors
 from diamond.runtime.federation.network import certificates, rpc
@@ -84,7 +85,7 @@ class Identity:
 class FromPeer(Message, kind="from peer"):
     """Another site's message, or the end of its stream. This itself is never sent."""
 
-    site: int
+    site: Count
     stream: Stream
     content: Message | Exception
 

@@ -6,7 +6,7 @@ site its own checkpoint. The branch then goes on as a resumed run does. A site's
 has to name the checkpoint, so a coordinator cannot reach into a site's other runs.
 """
 
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 from diamond.runtime.base.storage.run_layout import (

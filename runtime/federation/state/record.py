@@ -7,14 +7,14 @@ checkpoints. A checkpoint is used only if the coordinator has recorded the same 
 for its step.
 """
 
-import json
 import secrets
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, NotRequired, TypedDict, get_type_hints
+from typing import Any, NamedTuple, NotRequired, TypedDict
 
-from diamond.runtime.actors.messages import from_json
+from msgspec import field
+from msgspec.structs import asdict
+
 from diamond.runtime.base.storage import files
 from diamond.runtime.base.storage.run_layout import MAX_TO_KEEP
 from diamond.runtime.base.storage.sites import (
@@ -24,7 +24,13 @@ from diamond.runtime.base.storage.sites import (
     VERSION,
     check_version,
 )
-from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.storage.untrusted_json import (
+    Count,
+    StoredRecord,
+    from_json,
+    parse_json,
+    to_json,
+)
 from diamond.runtime.core.checkpoints.manifest import FORMAT_VERSION
 from diamond.runtime.core.data.place import BatchSize
 from diamond.runtime.core.training.schedule import is_archive_due
@@ -48,7 +54,7 @@ class DamagedFileError(SetupError):
 class FormerSettings(NamedTuple):
     """The description of a run before a `--change`, which held up to `last_step`."""
 
-    last_step: int
+    last_step: Count
     meta: dict[str, Any]
 
 
@@ -62,14 +68,13 @@ class DataChange(TypedDict):
         mark: Its value in `Record.marks` before. A stored change may lack it.
     """
 
-    site: int
+    site: Count
     what: str
-    step: int | None
+    step: Count | None
     mark: NotRequired[str | None]
 
 
-@dataclass
-class Record:
+class Record(StoredRecord):
     """The state of a served run at its coordinator.
 
     Attributes:
@@ -298,12 +303,8 @@ class Record:
 
 
 def _parse_record(**stored: Any) -> Record:
-    """Returns the record that has some fields of JSON, or raises `TypeError`."""
-    hints = get_type_hints(Record)
-    for name in ("saved", "archived", "origin", "former", "sizes", "starts", "changes"):
-        if name in stored:
-            stored[name] = from_json(stored[name], hints[name])
-    record = Record(**upgrade_record(stored))
+    """Returns the record that has some fields of JSON, or raises `ValueError`."""
+    record: Record = from_json(upgrade_record(stored), Record)
     record.meta = upgrade_meta(record.meta, record.format)
     record.former = [
         FormerSettings(x.last_step, upgrade_meta(x.meta, record.format))
@@ -328,8 +329,7 @@ def read_record(run_dir: Path) -> Record:
     )
 
 
-@dataclass
-class SiteFile:
+class SiteFile(StoredRecord):
     """The state of one site in one run.
 
     Attributes:
@@ -349,7 +349,7 @@ class SiteFile:
     """
 
     run: str = ""
-    bytes: int = 0
+    bytes: Count = 0
     accepted: str = ""
     result: dict[str, Any] | None = None
     salt: str = field(default_factory=secrets.token_hex)
@@ -357,12 +357,14 @@ class SiteFile:
     coordinator: str = ""
     redirect: list[str] = field(default_factory=list)
 
-    def __post_init__(self) -> None:
-        check_type(int, self.bytes)
-
     def write(self, run_dir: Path) -> None:
         """Saves the file, or raises `SetupError`."""
         _write(run_dir, SITE_FILE, self)
+
+
+def _parse_site_file(**stored: Any) -> SiteFile:
+    site_file: SiteFile = from_json(stored, SiteFile)
+    return site_file
 
 
 def read_site_file(run_dir: Path) -> SiteFile:
@@ -376,7 +378,7 @@ def read_site_file(run_dir: Path) -> SiteFile:
     return _read(
         run_dir=run_dir,
         name=SITE_FILE,
-        make=SiteFile,
+        make=_parse_site_file,
         max_bytes=MAX_SITE_BYTES,
         remedy=remedy,
     )
@@ -387,7 +389,7 @@ def _write(run_dir: Path, name: str, state: Record | SiteFile) -> None:
     path = run_dir / name
     content = {"version": VERSION, **asdict(state)}
     with wrap_os_errors(f"{path} cannot be written"):
-        files.write_atomic(path.parent, path.name, json.dumps(content).encode())
+        files.write_atomic(path.parent, path.name, to_json(content).encode())
 
 
 def _read[T](

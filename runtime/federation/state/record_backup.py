@@ -32,7 +32,7 @@ from diamond.runtime.actors.messages import (
     weigh_json,
 )
 from diamond.runtime.base.storage import files
-from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.storage.untrusted_json import Count, check_type, parse_json
 from diamond.runtime.core.data.place import BatchSize
 from diamond.runtime.core.training.controller import RunController
 from diamond.runtime.extensions.external_models.pretrained.pins import read_pin
@@ -94,25 +94,25 @@ class RecordBackup(Message, kind="memo"):
     gathered: dict[str, list[Any]]
     meta: dict[str, Any]
     saved: list[CheckpointId]
-    format: int
-    left_out: list[int]
-    num_restarts: int
-    hosts: int | None
+    format: Count
+    left_out: list[Count]
+    num_restarts: Count
+    hosts: Count | None
     archived: list[CheckpointId]
     origin: CheckpointId | None
     former: list[FormerSettings]
     sizes: list[BatchSize]
     time: float
     history: str
-    num_stages: int
+    num_stages: Count
     pin: dict[str, str]
     evaluations: list[Evaluation]
-    converged_step: int | None
-    site: int
+    converged_step: Count | None
+    site: Count
     scan: list[Any] | None
     mark: str | None
     changes: list[DataChange]
-    revision: int
+    revision: Count
     starts: list[TrainingStart]
     signature: str
 

@@ -3,7 +3,7 @@
 import errno
 import json
 import shutil
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from pathlib import Path
 from unittest import mock

@@ -1,6 +1,6 @@
 """The record and its backups, at the boundaries of each decision that they make."""
 
-from dataclasses import replace
+from copy import replace
 
 import pytest
 

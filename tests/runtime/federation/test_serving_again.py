@@ -1,7 +1,7 @@
 """What a coordinator keeps and forgets when it serves a run anew."""
 
 import contextlib
-from dataclasses import replace
+from copy import replace
 from unittest import mock
 
 import pytest

@@ -1,8 +1,10 @@
 """Every kind of message keeps its bytes, and a field of another type is refused."""
 
+import dataclasses
 import json
 
 import pytest
+from msgspec.inspect import type_info
 
 from diamond.runtime.actors.messages import (
     FieldError,
@@ -72,6 +74,17 @@ def test_a_site_refuses_a_field_that_has_another_type_or_is_missing(kind, name, 
     for header in (without, without | {name: value}):
         with pytest.raises(protocol.PolicyError, match=f"with a malformed `{name}`"):
             wire.deliver(RawMessage(header))
+
+
+def test_every_integer_in_a_message_has_a_range():
+    kinds = [x for _, each in DIRECTIONS.values() for x in each.values()]
+    hints = {(x.kind, y.name): y.type for x in kinds for y in dataclasses.fields(x)}
+    described = {
+        key: repr(type_info(x)) for key, x in hints.items() if "arrays" not in key
+    }
+    assert any("IntType" in text for text in described.values())
+    unbounded = "IntType(gt=None, ge=None"
+    assert [key for key, text in described.items() if unbounded in text] == []
 
 
 def test_the_coordinator_names_the_wrong_field_of_a_site():

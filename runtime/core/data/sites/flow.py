@@ -13,8 +13,9 @@ from typing import Any
 from diamond.runtime.base.storage.files import read_regular
 from diamond.runtime.base.storage.run_layout import INPUTS_FILE, MAX_INPUTS_BYTES
 from diamond.runtime.base.storage.untrusted_json import (
-    check_count,
+    Count,
     check_type,
+    from_json,
     parse_json,
 )
 from diamond.runtime.failures import as_data_error
@@ -56,12 +57,10 @@ def make_flow(
 
 
 def check_flow(value: Any) -> list[Flow]:
-    """Returns untrusted JSON as flows, or raises `ValueError` or `TypeError`."""
-    for flow in check_type(list, value):
-        if check_type(dict, flow).keys() != {*KEYS}:
+    """Returns untrusted JSON as flows, or raises `ValueError`."""
+    for flow in from_json(value, list[dict[str, Count | None]]):
+        if flow.keys() != {*KEYS}:
             raise ValueError("the flow of rows has other keys")
-        for count in flow.values():
-            check_count(0 if count is None else count)
     return [{key: flow[key] for key in KEYS} for flow in value]
 
 

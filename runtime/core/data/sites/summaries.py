@@ -19,7 +19,7 @@ from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.queries.roles import SITE
 from diamond.dsl.vocabulary.scheme import Scheme
-from diamond.runtime.base.storage.untrusted_json import check_count, check_type
+from diamond.runtime.base.storage.untrusted_json import Count, from_json
 from diamond.runtime.core.data.array_dataset import ArrayDataset
 from diamond.runtime.core.data.dataset import (
     CONTENTS_KEY,
@@ -40,6 +40,8 @@ from diamond.runtime.failures import DataError
 
 # These two limits bound the memory that a site can make the others allocate.
 MAX_CLASSES, MAX_EXAMPLE_VALUES = 2**22, 2**28
+# The label that a loss ignores may be negative.
+_Counts = tuple[Count, Count, list[tuple[int, Count]]]
 _FILE_KEYS = "digests", "checksums"
 _NUMERIC_TYPES = ["bfloat16"]
 _NUMERIC_TYPES += [np.dtype(code).name for code in "?bhiqBHIQefdg"]
@@ -57,7 +59,7 @@ class SiteSummary(TypedDict):
     # sites take their shares from one file, there is an entry for each site. The counts
     # by class are pairs, since JSON keys must be strings.
     counts: list[Any]
-    classes: int | None
+    classes: Count | None
     shapes: dict[str, Any]  # Each array of a batch has its type and shape here.
     # For a table, this says how many rows each site in `counts` has read, left out and
     # used (`flow.py`).
@@ -75,7 +77,7 @@ class SiteSummary(TypedDict):
     columns: NotRequired[dict[str, Any]]
     # This is the number of categorical columns whose values are hashed into the
     # embedding tables of the built-in recommendation model, `clicks`.
-    hashed: NotRequired[int]
+    hashed: NotRequired[Count]
 
 
 def list_local_sites(rank: int, num_processes: int, num_sites: int) -> range:
@@ -128,34 +130,30 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
             all of them.
     """
     try:
-        if len(check_flow(check_type(dict, value).get(FLOW, []))) > num_sites + 1:
+        from_json(value, SiteSummary)
+        if len(check_flow(value.get(FLOW, []))) > num_sites + 1:
             raise ValueError("the flow of too many sites")
         check_doubts(value.get(DOUBTS, []))
         if value.keys() - {FLOW, DOUBTS} != {*SiteSummary.__required_keys__, *keys}:
             raise ValueError("the summary has other keys")
-        if len(check_type(list, value["counts"])) not in (1, num_sites):
+        if len(value["counts"]) not in (1, num_sites):
             raise ValueError("another number of sites")
-        for num_train, num_held_out, by_class in value["counts"]:
+        for num_train, _, _ in from_json(value["counts"], list[_Counts]):
             # A site's weight in an average depends on its number of training examples,
             # so a site that has none is refused. The exception is data from a Python
             # function, which has no count. It is recognized by its `template`, which
             # describes the nested structure of its batches.
-            if not check_count(num_train) and value.get("template") is None:
+            if not num_train and value.get("template") is None:
                 raise ValueError("no training examples")
-            check_count(num_held_out)
-            for label, count in check_type(list, by_class):
-                check_type(int, label)  # The label that a loss ignores may be negative.
-                check_count(count)
-        if value["classes"] is not None and check_count(value["classes"]) > MAX_CLASSES:
+        if (value["classes"] or 0) > MAX_CLASSES:
             raise ValueError(f"too many classes: at most {MAX_CLASSES:,}")
-        layouts = check_type(dict, value["shapes"]).values()
+        layouts = value["shapes"].values()
         if not layouts or not all(_is_batch(dtype, shape) for dtype, shape in layouts):
             raise ValueError("a batch has no arrays of numbers, or too large ones")
-        if check_count(value.get("hashed", 0)) > MAX_EXAMPLE_VALUES:
+        if value.get("hashed", 0) > MAX_EXAMPLE_VALUES:
             raise ValueError("too many categorical columns")
         for key in _FILE_KEYS:
-            for name, digest in check_type(dict, value.get(key, {})).items():
-                check_type(str, digest)
+            for name in value.get(key, {}):
                 # A run stores these digests under their names, in the same dict as its
                 # settings. The required prefix keeps a site from naming a digest like a
                 # setting, and so overwriting that setting.
@@ -167,7 +165,7 @@ def check_summary(value: Any, keys: Collection[str], num_sites: int = 1) -> None
 
 def _is_batch(dtype: Any, shape: Any) -> bool:
     """Returns whether a type and a shape describe a numeric array of a sane size."""
-    dims = [float(check_count(dim)) for dim in check_type(list, shape)]
+    dims = [float(dim) for dim in from_json(shape, list[Count])]
     is_small = bool(dims) and max(*dims, math.prod(dims[1:])) <= MAX_EXAMPLE_VALUES
     return is_small and dtype in _NUMERIC_TYPES
 

@@ -20,7 +20,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary.external_models.imported import LAYOUT_FILE
-from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
+from diamond.runtime.base.storage.untrusted_json import (
+    from_json,
+    parse_json,
+)
 from diamond.runtime.base.weights.lazy import (
     Deferred,
     Index,
@@ -209,32 +212,23 @@ def read_layout(folder: Path) -> Layout:
         return Layout()
     data = read_file(folder, LAYOUT_FILE)
     with as_data_error(f"{folder / LAYOUT_FILE} is malformed", _PARSE_ERRORS):
-        top: Any = Layout(*map(parse_json(data).__getitem__, Layout._fields))
-        files = {k: (check_type(int, size), x) for k, (size, x) in top.files.items()}
-        for name, (size, digest) in files.items():
+        fields = map(parse_json(data).__getitem__, Layout._fields)
+        layout: Layout = from_json([*fields], Layout)
+        for name, (size, digest) in layout.files.items():
             is_digest = re.fullmatch("[0-9a-f]{64}", digest)
             if not (FILE_NAME.fullmatch(name) and 0 <= size <= 2**40 and is_digest):
                 raise ValueError(f"it cannot list the file {name!a:.60}")
-        _check_all(str, top.unused + top.replaced + top.computed)
-        _check_all(str, [*top.copies.values(), *top.config.keys()])
-        tensors = {k: _parse_recipe(k, files, *x) for k, x in top.tensors.items()}
-        return Layout(files, tensors, *top[2:])
+        for name, recipe in layout.tensors.items():
+            _check_recipe(name, recipe, layout.files)
+        return layout
 
 
-def _parse_recipe(name: str, known: Listing, rows: Any, dim: Any, files: Any) -> Recipe:
-    parts = []
-    for names, shape, is_stacked, cut, swap in rows:
-        shape, cut, swap = (_check_all(int, x) for x in (shape, cut, swap))
-        parts.append(Part(_check_all(str, names), shape, is_stacked is True, cut, swap))
-        has_names = len(names) == 1 or (names and is_stacked is True)
+def _check_recipe(name: str, recipe: Recipe, known: Listing) -> None:
+    for names, shape, is_stacked, cut, _ in recipe.parts:
+        has_names = len(names) == 1 or (names and is_stacked)
         if not has_names or (cut and not 0 <= cut[0] < len(shape)) or cut[3:]:
             raise ValueError(f"{name!a:.200} has an invalid part")
-    recipe = Recipe(tuple(parts), check_type(int, dim), _check_all(str, files))
     # Working out the shape raises an error for parts that do not fit each other.
-    if not 0 <= dim < max(len(recipe.shape), 1) or {*files} - known.keys():
+    has_dim = 0 <= recipe.dim < max(len(recipe.shape), 1)
+    if not has_dim or {*recipe.files} - known.keys():
         raise ValueError(f"{name!a:.200} has an invalid dim or file")
-    return recipe
-
-
-def _check_all(kind: type, values: Any) -> tuple[Any, ...]:
-    return tuple(check_type(kind, x) for x in check_type(list, values))

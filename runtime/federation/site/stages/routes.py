@@ -19,6 +19,7 @@ from typing import Any
 from diamond.runtime.actors.messages import Layouts, Message, is_count, to_typed
 from diamond.runtime.actors.rounds.direct import DirectLink
 from diamond.runtime.actors.rounds.protocol import StageMessage, Train
+from diamond.runtime.base.storage.untrusted_json import Count
 from diamond.runtime.base.system.background import repeat_in_background
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.failures import Failure, SetupError
@@ -42,7 +43,7 @@ _NOTHING = StageMessage(0, (), "", serials=())
 class Confirm(Message, kind="confirm"):
     """A site tells a neighbor that `count` more of its messages have arrived."""
 
-    count: int
+    count: Count
 
 
 class _ForwardedMessage(StageMessage):

@@ -76,7 +76,7 @@ def test_sites_merge_the_orders_that_their_files_declare(tables):
 def test_the_remarks_of_another_site_are_checked(remarks):
     scan = [[], [], [], "y", False, False], [9, 8, [], [], [], [], [], 0.0]
     check_scan([*scan, [[0], [["c", {"a": 0}]]]])
-    with pytest.raises(ValueError, match=r", not "):
+    with pytest.raises(ValueError, match="Expected"):
         check_scan([*scan, remarks])
 
 

@@ -2,7 +2,7 @@
 
 import shutil
 from collections import Counter
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import numpy as np
