@@ -375,9 +375,9 @@ class Table(Term):
     non-negative integers stay as they are, and others are numbered in sorted order. The
     values of `weight` are divided by their mean.
 
-    A file that is not Unicode is read as Windows-1252 if its text looks like a Western
-    European language, and otherwise needs `encoding`. That includes the files of Stata
-    13 and older, which name no encoding. A time without a zone is UTC.
+    A file that is not Unicode is read as Windows-1252 unless chardet finds another
+    code page clearly likelier, and then needs `encoding`. That includes the files of
+    Stata 13 and older, which name no encoding. A time without a zone is UTC.
 
     Titles, blank rows and repeated headers are skipped, and a closing row that begins
     with `Total`, or with a word such as `Mean` below numbers, is refused.

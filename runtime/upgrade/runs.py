@@ -100,6 +100,8 @@ class Origin(NamedTuple):
         is_unpadded = self.unpadded is None or sizes.items() <= self.unpadded.items()
         return Rules(
             began_in=self.format,
+            # These formats took Polish or Turkish text for Western too.
+            encoding="cp1252" if self.began_by(7) else None,
             widens_integers=is_first,
             reads_raw_images=is_first,
             guesses_types=is_first and is_plain and not _states_dialect(data),

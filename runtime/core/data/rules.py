@@ -18,6 +18,7 @@ class Rules(NamedTuple):
     Attributes:
         place: Where in its data the run goes on.
         began_in: The earlier format in which it began, which only `upgrade/` reads.
+        encoding: That of a table which is not Unicode, unless the scheme names one.
         widens_integers: Booleans and narrow integers become 32-bit integers.
         reads_raw_images: Pixels of more than 8 bits are clipped at 255, and
             transparency is ignored. Any subfolder may be taken for a class, even
@@ -42,6 +43,7 @@ class Rules(NamedTuple):
 
     place: Place = Place()
     began_in: int | None = None
+    encoding: str | None = None
     widens_integers: bool = False
     reads_raw_images: bool = False
     guesses_types: bool = False

@@ -102,7 +102,7 @@ def _detect(path: Path, parse: Parser, hints: Hints) -> Dialect:
     """Detects how a file is written. Only CSV has more to detect than an encoding."""
     if parse is table_parsers.parse_typed_csv:
         return table_parsers.make_dialect(next(read_text(path), b""))
-    encoding = detect_encoding(path, hints.encoding)
+    encoding = detect_encoding(path, hints.encoding or hints.rules.encoding)
     if parse is parse_csv:
         return detect_dialect(path, encoding, hints)
     return Dialect(encoding)

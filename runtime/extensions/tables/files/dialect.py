@@ -18,6 +18,10 @@ from typing import NamedTuple
 from diamond.runtime.core.data.dataset import fold_name
 from diamond.runtime.core.data.readers.streams import ENCODINGS, open_decompressed
 from diamond.runtime.core.data.rules import CURRENT, Rules
+from diamond.runtime.extensions.tables.files.code_pages import (
+    ENCODING_ADVICE,
+    advise_on_encoding,
+)
 from diamond.runtime.failures import DataError
 
 SEPARATORS = ",;\t|"
@@ -33,16 +37,8 @@ MAX_SNIFFED_LINES = 1000
 MAX_SNIFFED_ROWS = 100
 # A line is split no further than this. That leaves room for separators within quotes.
 MAX_SNIFFED_SEPARATORS = 16 * MAX_COLUMNS
-# This pattern finds bytes that speak against Windows-1252, in which accented letters
-# mostly stand alone. It matches three non-ASCII bytes in a row, which suggest another
-# script, a pair of bytes that is typical of UTF-8, and the five bytes that Windows-1252
-# does not define.
-NOT_WESTERN = re.compile(
-    rb"[\x80-\xff]{3}|[\xc2-\xdf][\x80-\xbf]|[\x81\x8d\x8f\x90\x9d]"
-)
 # This pattern matches the start of a row of JSON Lines or libsvm.
 ROW = re.compile(r"\ufeff?[{\d+-]")
-ENCODING_ADVICE = 'save it as UTF-8, or name its encoding, as in `encoding = "cp1251"`'
 
 
 class Hints(NamedTuple):
@@ -165,7 +161,7 @@ def detect_encoding(path: Path, fallback: str | None) -> str:
     """Returns the encoding of a file.
 
     The candidates are, in this order: the encoding that a byte order mark names, UTF-8,
-    the scheme's `fallback`, and Windows-1252.
+    the scheme's `fallback`, and Windows-1252 if nothing speaks against that.
 
     Raises:
         DataError: If the file is in none of these, or `fallback` is unknown.
@@ -192,11 +188,11 @@ def detect_encoding(path: Path, fallback: str | None) -> str:
         return "utf-8"
     if fallback:
         return fallback
-    if not any(map(NOT_WESTERN.search, read_text(path))):
+    if not (advice := advise_on_encoding(read_text(path))):
         return "cp1252"
     lines = enumerate(_read_lines(path, "utf-8"), 1)
     line = next((number for number, text in lines if "\ufffd" in text), 1)
-    raise DataError(f"{path}, line {line:,}: the text is not UTF-8: {ENCODING_ADVICE}")
+    raise DataError(f"{path}, line {line:,}: the text is not UTF-8: {advice}")
 
 
 def detect_dialect(path: Path, encoding: str, hints: Hints) -> Dialect:

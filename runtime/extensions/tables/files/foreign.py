@@ -25,16 +25,17 @@ import pyarrow.compute as pc
 
 from diamond.dsl.diagnostics.wording import join_words, shorten
 from diamond.runtime.base.system.extras import format_extra_command
-from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.data.dataset import LogFn, fold_name
 from diamond.runtime.core.data.paths import find_files
 from diamond.runtime.core.data.sites.doubts import as_doubt
 from diamond.runtime.extensions.tables.files import foreign_process
 from diamond.runtime.extensions.tables.files.cells import TIME, ColumnType
-from diamond.runtime.extensions.tables.files.dialect import (
+from diamond.runtime.extensions.tables.files.code_pages import (
     ENCODING_ADVICE,
+    advise_on_encoding,
+)
+from diamond.runtime.extensions.tables.files.dialect import (
     MAX_SNIFFED_ROWS,
-    NOT_WESTERN,
     Dialect,
     Hints,
     Record,
@@ -142,7 +143,7 @@ def open_file(path: Path, hints: Hints, log: LogFn) -> Opened:
             is missing.
     """
     if function := READSTAT_FUNCTIONS.get(path.suffix.lower()):
-        return _read_variables(path, function, hints, log), None, ()
+        return _read_variables(path, function, hints), None, ()
     # Without a header, columns are named by their positions, as `c1`, `c2` and so on.
     # Dropping an empty column would rename those after it, so empty columns are then
     # kept.
@@ -216,9 +217,7 @@ def _format_cell(cell: Any) -> str:
     return cell if isinstance(cell, str) else repr(cell).removesuffix(".0")
 
 
-def _read_variables(
-    path: Path, function: str, hints: Hints, log: LogFn
-) -> ForeignReader:
+def _read_variables(path: Path, function: str, hints: Hints) -> ForeignReader:
     """Reads a file of Stata, SPSS or SAS with the named function of pyreadstat."""
     catalog = _find_catalog(path) if function == "read_sas7bdat" else None
     is_current = not hints.rules.misreads_cells
@@ -234,7 +233,7 @@ def _read_variables(
         "pyreadstat", path, function=function, encodings=encodings, catalog=catalog
     )
     if encodings[0]:
-        variables = _decode_variables(path, variables, hints.encoding, log)
+        variables = _decode_variables(variables, hints.encoding or hints.rules.encoding)
     columns, numbers = {}, {}
     for index, (name, kind, values, labels) in enumerate(variables):
         column = (
@@ -262,16 +261,14 @@ def _read_variables(
     return ForeignReader(pa.table(columns), numbers)
 
 
-def _decode_variables(
-    path: Path, variables: list[Any], encoding: str | None, log: LogFn
-) -> Any:
+def _decode_variables(variables: list[Any], encoding: str | None) -> Any:
     """Decodes the texts of a file that names no encoding, and was read as Latin-1.
 
     As in a CSV file, UTF-8 comes first, then the scheme's `encoding`, and without that
     Windows-1252. ReadStat's own conversion cannot try them in turn, since it drops an
     invalid last character without an error.
     """
-    doubtful = []
+    texts: dict[bytes, None] = {}
 
     def decode(value: Any, encoding: str) -> Any:
         if isinstance(value, list):
@@ -279,20 +276,18 @@ def _decode_variables(
         # ReadStat gives Stata's long strings in Unicode, which may exceed Latin-1.
         if not isinstance(value, str) or value.isascii() or max(value) > "\xff":
             return value
-        if encoding == "cp1252" and NOT_WESTERN.search(value.encode("latin-1")):
-            doubtful.append(value)
-        return value.encode("latin-1").decode(encoding)
+        texts[data := value.encode("latin-1")] = None
+        return data.decode(encoding)
 
     with contextlib.suppress(UnicodeError):
         return decode(variables, "utf-8")
+    advice = None
     try:
         variables = decode(variables, encoding or "cp1252")
     except UnicodeError, LookupError:
-        raise ValueError(
-            f"its text is in another encoding: {ENCODING_ADVICE}"
-        ) from None
-    if doubtful and not encoding:
-        log(as_warning(f"{path} does not look like Windows-1252: {ENCODING_ADVICE}"))
+        advice = ENCODING_ADVICE
+    if advice := advice or (None if encoding else advise_on_encoding(texts)):
+        raise ValueError(f"its text is in another encoding: {advice}")
     return variables
 
 

@@ -119,8 +119,8 @@ def test_the_encoding_of_stata(tmp_path, in_process, word, stored, setting, vers
     block = read(tmp_path, log.append, categories=("s", "c"), encoding=setting)
     assert (block.read("sc").to_pydict(), log) == ({"s": [word], "c": [word]}, [])
     if stored == "cp1251":
-        read(tmp_path, log.append)
-        assert "name its encoding" in log[0]
+        with pytest.raises(DataError, match='as in `encoding = "windows-1251"`'):
+            read(tmp_path)
 
 
 @pytest.mark.parametrize(
