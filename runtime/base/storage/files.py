@@ -23,7 +23,8 @@ from pathlib import Path, PurePosixPath
 from typing import BinaryIO
 
 from diamond.dsl.diagnostics.source import is_url
-from diamond.runtime.base.storage.visibility import refresh
+from diamond.runtime.base.storage.visibility import RETRY_SECONDS, refresh
+from diamond.runtime.base.system.background import repeat_in_background
 from diamond.runtime.failures import SetupError
 
 PARTIAL_SUFFIX = ".partial"  # Marks a file that `open_atomic` has not renamed yet.
@@ -247,33 +248,80 @@ def lock_directory(directory: Path) -> Iterator[None]:
 def hold_claim(
     directory: Path, name: str = "", *, waits: bool = True
 ) -> Iterator[None]:
-    """Waits for and holds a lock that needs no `flock`, which is a lease of filelock.
+    """Waits for and holds a lock that needs no `flock`: a file made with `O_EXCL`.
 
     The claim of a killed owner is taken over, at once on its own host and after
-    `CLAIM_SECONDS` on others. This is best effort: an owner that is frozen for so long
-    goes on unaware. A directory that cannot be written needs no claim.
+    `CLAIM_SECONDS` on others. This is best effort: two hosts that take over at the same
+    instant may both proceed. A directory that cannot be written needs no claim.
+
+    filelock's `SoftFileLease` is not used. It waits for ever for the empty file that a
+    kill may leave, and excludes nobody on a full disk.
 
     Raises:
         BlockingIOError: If the claim is taken and `waits` is false.
     """
-    import filelock  # The import is slow, and most commands claim nothing.
+    path, writer = directory / f"{name}{CLAIM_SUFFIX}", make_writer_id()
+    file = _create_claim(path, waits)
+    if file is None:
+        yield
+        return
 
-    directory.stat()  # The library would make a directory that has been deleted.
-    path = directory / f"{name}{CLAIM_SUFFIX}"
-    lease = filelock.SoftFileLease(path, lease_duration=CLAIM_SECONDS, mode=0o644)
+    def renew() -> None:
+        os.utime(path, follow_symlinks=False)
+
     try:
-        lease.acquire(blocking=waits)
-    except filelock.Timeout:
-        raise BlockingIOError from None
+        # On a full disk the claim stays empty, and still excludes others.
+        with contextlib.suppress(OSError), file:
+            file.write(writer.encode())
+        refresh(path)  # Shows what the previous owner wrote.
+        with repeat_in_background(renew, CLAIM_SECONDS / 4, ignore=OSError):
+            yield
+    finally:
+        with contextlib.suppress(OSError):
+            if _read_claim(path)[0] in (writer, ""):  # Unless it was taken over.
+                path.unlink()
+
+
+def _create_claim(path: Path, waits: bool) -> BinaryIO | None:
+    """Creates `path` once it is free, or returns None if that is not permitted."""
+    try:
+        while True:
+            with contextlib.suppress(FileExistsError):
+                return path.open("xb", buffering=0)
+            if not waits:
+                raise BlockingIOError
+            _wait_for_release(path)
     except OSError as error:
         if error.errno not in _READ_ONLY_ERRNOS:
             raise
+    return None
+
+
+def _wait_for_release(path: Path) -> None:
+    """Returns once a claim is gone, deleting it if its owner has died."""
+    seen, deadline, delay = None, 0.0, RETRY_SECONDS / 16
+    with contextlib.suppress(FileNotFoundError):
+        while True:
+            time.sleep(delay)
+            delay = min(2 * delay, RETRY_SECONDS)
+            claim = _read_claim(path)
+            if claim != seen:  # Watching for a change does not compare two clocks.
+                seen, deadline = claim, time.monotonic() + CLAIM_SECONDS
+            if has_exited(claim[0]) or time.monotonic() > deadline:
+                if _read_claim(path) == claim:
+                    path.unlink()
+                return
+
+
+def _read_claim(path: Path) -> tuple[str, int]:
+    """Returns a claim's owner, or "" if unknown, and the time of its last renewal."""
+    data = b""
     try:
-        refresh(path)  # Shows what the previous owner wrote.
-        yield
-    finally:
-        with contextlib.suppress(OSError):
-            lease.release()
+        data = read_regular(path.parent, path.name, 64)
+    except OSError as error:  # It may be another user's, or just deleted on NFS.
+        if error.errno not in (errno.EACCES, errno.ESTALE, errno.EFBIG):
+            raise
+    return data.decode(errors="replace"), path.lstat().st_mtime_ns
 
 
 def make_writer_id() -> str:
