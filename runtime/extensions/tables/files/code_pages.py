@@ -10,8 +10,7 @@ from collections.abc import Iterable
 
 from diamond.runtime.base.system.extras import explain_missing_extra
 
-_ADVICE = 'save it as UTF-8, or name its encoding, as in `encoding = "{}"`'
-ENCODING_ADVICE = _ADVICE.format("cp1251")
+ENCODING_ADVICE = 'save it as UTF-8, or name its encoding, as in `encoding = "cp1251"`'
 # These are what Windows uses in most of the world.
 CODE_PAGES = (
     *("cp1250", "cp1251", "cp1252", "cp1253", "cp1254", "cp1255", "cp1256", "cp1257"),
@@ -20,6 +19,8 @@ CODE_PAGES = (
 # The numbers and English words of a table would drown the words that tell.
 _WORD = re.compile(rb"(?<![A-Za-z])[A-Za-z]*+[\x80-\xff][A-Za-z\x80-\xff]*")
 _MAX_SEARCHED_BYTES = 2**23
+# chardet judges a text as a whole, and would miss a part in UTF-8 or in another script.
+_FOREIGN_PART = re.compile(rb"[\xc2-\xdf][\x80-\xbf]|[\x80-\xff]{3}")
 # On a few words, the confidences differ by chance. So another code page only counts
 # if it has this many times the confidence, and this much more.
 _FACTOR, _MARGIN = 2, 0.01
@@ -30,10 +31,9 @@ def advise_on_encoding(chunks: Iterable[bytes]) -> str | None:
     with explain_missing_extra("data", "a table that is not Unicode needs chardet"):
         import chardet
     words: dict[bytes, None] = {}
-    num_searched, has_utf8 = 0, False
+    num_searched, has_foreign_part = 0, False
     for chunk in (chunk for chunk in chunks if not chunk.isascii()):
-        # A file that is partly UTF-8 is in no code page.
-        has_utf8 = has_utf8 or not chunk.decode(errors="ignore").isascii()
+        has_foreign_part = has_foreign_part or bool(_FOREIGN_PART.search(chunk))
         if num_searched < _MAX_SEARCHED_BYTES:
             words |= dict.fromkeys(_WORD.findall(chunk))
             num_searched += len(chunk)
@@ -41,12 +41,13 @@ def advise_on_encoding(chunks: Iterable[bytes]) -> str | None:
     found = chardet.detect_all(
         sample, ignore_threshold=True, include_encodings=CODE_PAGES
     )
-    western = sample.decode("cp1252", "ignore")
-    for each in found:
-        is_close = found[0]["confidence"] <= _FACTOR * each["confidence"] + _MARGIN
-        if (
-            is_close
-            and sample.decode(each["encoding"] or "cp1252", "replace") == western
-        ):
-            return ENCODING_ADVICE if has_utf8 else None
-    return _ADVICE.format((found[0]["encoding"] or "cp1251").lower())
+    least = (found[0]["confidence"] - _MARGIN) / _FACTOR
+    close = [x["encoding"] or "cp1252" for x in found if x["confidence"] >= least]
+    if sample.decode("cp1252", "ignore") in (
+        sample.decode(x, "replace") for x in close
+    ):
+        return ENCODING_ADVICE if has_foreign_part else None
+    return (
+        'save it as UTF-8, or name its encoding: `encoding = "cp1252"` suits Western '
+        f'Europe, and a guess from its letters is `encoding = "{close[0].lower()}"`'
+    )

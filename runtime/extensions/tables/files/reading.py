@@ -216,7 +216,7 @@ def open_new_rows(
     folded = set(map(fold_name, used))
     described = [x for x in get_columns(config) if fold_name(x.name) in folded]
     # The other rules of old runs are applied through `saved`, which is empty for them.
-    rules = Rules(misreads_cells=rules.misreads_cells)
+    rules = Rules(encoding=rules.encoding, misreads_cells=rules.misreads_cells)
     hints = _make_hints(config, used)._replace(is_binding=False, rules=rules)
     encodings = [each[0] for each in saved.dialects if not each[0].startswith("utf")]
     hints = hints._replace(encoding=hints.encoding or next(iter(encodings), None))

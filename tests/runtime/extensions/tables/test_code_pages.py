@@ -56,9 +56,13 @@ def test_other_text_is_refused_with_its_encoding(tmp_path, text, encoding):
         read(tmp_path, text.encode(encoding))
 
 
-def test_text_that_is_partly_utf8_is_refused(tmp_path):
+@pytest.mark.parametrize("part", ["café".encode(), "Москва".encode("cp1251")])
+def test_text_with_a_part_in_another_encoding_is_refused(tmp_path, part):
+    german = (
+        "Müller Köln größer Düsseldorf Schröder Jäger Weiß Würzburg Lübeck Görlitz "
+    )
     with pytest.raises(DataError, match="is not UTF-8"):
-        read(tmp_path, "Müller Köln größer ".encode("cp1252") + "café".encode())
+        read(tmp_path, german.encode("cp1252") + part)
 
 
 def test_a_stored_run_keeps_the_names_that_its_weights_fit(tmp_path):

@@ -119,8 +119,12 @@ def test_the_encoding_of_stata(tmp_path, in_process, word, stored, setting, vers
     block = read(tmp_path, log.append, categories=("s", "c"), encoding=setting)
     assert (block.read("sc").to_pydict(), log) == ({"s": [word], "c": [word]}, [])
     if stored == "cp1251":
-        with pytest.raises(DataError, match='as in `encoding = "windows-1251"`'):
+        with pytest.raises(DataError, match='is `encoding = "windows-1251"`'):
             read(tmp_path)
+        # A run that began with the wrong letters keeps them, also in its predictions.
+        new = Table("a"), tmp_path, "a.dta", [], ["s"], Reading()
+        [block], _ = open_new_rows(*new, Rules(encoding="cp1252"))
+        assert block.read_column("s").to_pylist() == [text]
 
 
 @pytest.mark.parametrize(
