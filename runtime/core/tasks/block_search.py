@@ -41,8 +41,8 @@ from diamond.runtime.core.tasks.objective import Objective
 
 NO_BLOCKS = "it has no repeated layers, neither with equal shapes nor in a `scan`"
 NO_REMAT = (
-    "`remat` finds no blocks in the model: keep its repeated layers in a list, such as "
-    "an `nnx.List`, or stack them for a `scan`"
+    "`remat` finds no blocks in the model: keep two or more equal layers in a list, "
+    "such as an `nnx.List`, or stack them for a `scan`"
 )
 # Blocks have at least this share of each numbered family of layers that they are in.
 # Otherwise, two equal layers within a block of a ResNet would pass for its blocks.

@@ -106,6 +106,13 @@ def open_table(config: Table, options: ReadOptions) -> tuple[list[RowBlock], Rea
         if overlap := paths.intersection(block.file.path for block in held_out):
             raise DataError(f"{min(overlap)} is in both `files` and `held_out`")
         blocks += held_out
+    encodings = {x.file.dialect.encoding for x in blocks if x.file.dialect}
+    if "cp1252" in encodings and not config.encoding:
+        # A few words may be valid in several code pages, such as `Gdańsk` as `Gdañsk`.
+        log(
+            "reading text that is not Unicode as Windows-1252: if it is not Western "
+            "European, a new run needs its `encoding`"
+        )
     if hints.rules.guesses_types:
         if get_columns(config):
             raise DataError("this run is too old for --site-data: start another")

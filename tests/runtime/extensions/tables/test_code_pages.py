@@ -3,8 +3,11 @@
 import pytest
 
 from diamond import loads
+from diamond.dsl.vocabulary import CrossEntropy, Table
+from diamond.runtime.core.data.options import ReadOptions
 from diamond.runtime.core.data.rules import CURRENT
 from diamond.runtime.extensions.tables.files.dialect import Hints
+from diamond.runtime.extensions.tables.files.reading import open_table
 from diamond.runtime.extensions.tables.files.source import open_blocks
 from diamond.runtime.failures import DataError
 from diamond.runtime.upgrade.runs import Origin
@@ -63,6 +66,14 @@ def test_text_with_a_part_in_another_encoding_is_refused(tmp_path, part):
     )
     with pytest.raises(DataError, match="is not UTF-8"):
         read(tmp_path, german.encode("cp1252") + part)
+
+
+@pytest.mark.parametrize(("encoding", "num_notes"), [(None, 1), ("cp1252", 0)])
+def test_an_assumed_encoding_is_named(tmp_path, encoding, num_notes):
+    (tmp_path / "a.csv").write_bytes("c,y\nMuñoz,0\nPeña,1\n".encode("cp1252"))
+    config, notes = Table("a.csv", target="y", categories=("c",), encoding=encoding), []
+    open_table(config, ReadOptions(tmp_path, loss=CrossEntropy(), log=notes.append))
+    assert sum("as Windows-1252" in note for note in notes) == num_notes
 
 
 def test_a_stored_run_keeps_the_names_that_its_weights_fit(tmp_path):
