@@ -10,7 +10,6 @@ import copy
 import functools
 import json
 import random
-import typing
 from pathlib import Path, PurePath
 
 import jax
@@ -65,7 +64,6 @@ from diamond.runtime.federation.spec.check import check_site_scheme
 from diamond.runtime.federation.stages.capacity import check_room
 from diamond.runtime.federation.stages.readers import open_own_data
 from diamond.runtime.federation.stages.spec import PipelineSpec
-from diamond.runtime.federation.state import record
 from diamond.runtime.upgrade.former_words import update_words
 
 MAX_CACHED = 4096  # Some keys have random names, and would fill the memory.
@@ -166,12 +164,8 @@ def install(patches):
     patches.replace(messages.decode_header, _decode_trusted_header)
     patches.replace(visibility.is_listed, Path.exists)
     patches.replace(read_site_names, lambda run_dir: {})
-    # This is only turned into JSON, and needs no deep copy.
-    patches.setattr(record, "asdict", vars)
     _share_arrays(patches)
     patches.replace(compile_on_call, _compile_and_cache)
-    for function in (typing.get_origin, typing.get_args):
-        patches.setattr(messages, function.__name__, functools.cache(function))
     _cache_names(patches)
     _skip_accounts(patches)
     _stretch_polls(patches)

@@ -11,6 +11,7 @@ of the sites has no data and may lack that library.
 """
 
 import itertools
+import json
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, NamedTuple
 
@@ -247,9 +248,9 @@ def check_scan(value: Any) -> None:
         ValueError: a list has 0 entries, not 1
     """
     parts = from_json(value, Annotated[list[Any], Meta(min_length=2, max_length=5)])
-    layout, stats, *rest = map(from_json, parts, _PARTS)
+    layout, stats, *rest = map(_convert, parts, _PARTS)
     for _, scales, *_ in rest[2:]:  # Under masked sums, the extras name empty scales.
-        from_json([x for x in scales.values() if x != []], list[_Scale])
+        _convert([x for x in scales.values() if x != []], list[_Scale])
     layout, stats = ColumnLayout(*layout), TableStats(*stats)
     if stats.num_train > stats.num_rows:
         raise ValueError("more training rows than rows")
@@ -259,15 +260,21 @@ def check_scan(value: Any) -> None:
     if max(stats.counts, default=0) > most:
         raise ValueError("a number is out of range")
     _check_length(layout.widths, len(layout.numbers))
-    for moments in parts[1][2:5]:
+    for moments in (stats.counts, stats.means, stats.sum_squares):
         _check_length(moments, layout.numeric_width if stats.counts else 0)
-        if int in map(type, moments):  # NumPy would compute with integers.
-            raise ValueError("a moment is no float")
     _check_length(stats.categories, len(layout.categories))
     if not layout.has_classes:
         _check_length(stats.target_counts, 0)
     labels = [label for label, _ in stats.target_counts]
-    from_json(labels, list[_Name] if layout.has_text_target else list[_Value])
+    _convert(labels, list[_Name] if layout.has_text_target else list[_Value])
+
+
+def _convert(value: Any, hint: Any) -> Any:
+    converted = from_json(value, hint)
+    # The scan is used as it came, so an integer must not have passed for a float.
+    if json.dumps(converted) != json.dumps(value):
+        raise ValueError("an integer stands in place of a float")
+    return converted
 
 
 def _check_length(values: Sequence[Any], length: int) -> None:

@@ -276,14 +276,15 @@ def test_reconnecting_leaves_nothing_behind(tmp_path):
 
     with serving(tmp_path) as run:
         identity = run.enroll(0)
-        num_threads = count_threads()
+        gc.collect()  # Earlier tests may have left streams of their own.
+        num_threads, num_streams = count_threads(), count_streams()
         for _ in range(30):
             with run.connected(identity):
                 pass
         run.hear()
         wait_until(lambda: count_threads() <= num_threads)
         gc.collect()
-        assert count_streams() < 10
+        assert count_streams() - num_streams < 10
 
 
 def test_more_sites_than_a_default_pool_has_threads(tmp_path):
