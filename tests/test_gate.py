@@ -122,18 +122,20 @@ def test_the_gate_follows_new_branches_per_second():
         return Measurement(seconds, {f"{file}:{x}" for x in range(*bounds)}, **rest)
 
     measured = {
-        "shared": measure(40, 1000, 2000),
+        "shared": measure(40, 1000, 5000),
         "a.py::cheap": measure(0.1, 100),
         "a.py::cheap but slow": measure(0.1, 0, is_slow=True),
         "a.py::efficient": measure(3, 100, 400),
         "a.py::the same later": measure(4, 100, 400),
-        "a.py::few": measure(4, 400, 410),
-        "a.py::few of the core": measure(4, 30, file="compiler/step.py"),
+        "a.py::few": measure(2, 400, 440),
+        "a.py::few of the core": measure(2, 40, file="compiler/step.py"),
         "a.py::uses[0]": measure(0.1, 0, fixtures=("shared",)),
         "a.py::uses[1]": measure(0.2, 500, 520, fixtures=("shared",)),
         "a.py::uses[2]": measure(0.3, 0, fixtures=("shared",)),
         "b.py::long": measure(90, 100),
         "b.py::short": measure(30, 100),
+        "tests/releases/c.py::first": measure(30, 0),
+        "tests/releases/c.py::second": measure(30, 0),
     }
     tiers = choose_tiers(measured)
     assert [case for case in tiers if tiers[case] == "fast"] == ["a.py::cheap"]
@@ -143,4 +145,6 @@ def test_the_gate_follows_new_branches_per_second():
         "a.py::few of the core",
         "a.py::uses[1]",
         "b.py::short",
+        "tests/releases/c.py::first",
+        "tests/releases/c.py::second",
     }

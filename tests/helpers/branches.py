@@ -61,6 +61,7 @@ def _append_to(path: str) -> None:
     watch(report)
 
 
-if __name__ == "__main__":
+# Python reads a .pth file twice where `lib64` links to `lib`.
+if __name__ == "__main__" and not monitoring.get_tool(TOOL):
     with contextlib.suppress(OSError):
         _append_to(os.environ[VARIABLE])

@@ -15,9 +15,9 @@ from tests.helpers.tiers import TIERS, get_file, read_tiers
 
 FAST_SECONDS = 0.25  # This includes the cost of measuring.
 # With a lower rate, the gate catches more and takes longer.
-MIN_GAIN_PER_SECOND = 10.0
+MIN_GAIN_PER_SECOND = 55.0
 # The first case of a function brings assertions of its own.
-FUNCTION_GAIN = 10.0
+FUNCTION_GAIN = 25.0
 # A fault in these folders gives wrong weights or loses work, and may show nothing else.
 CORE = (
     "compiler/",
@@ -26,6 +26,12 @@ CORE = (
     "runtime/upgrade/",
 )
 CORE_WEIGHT = 3
+# Branches do not say what these catch: they check stored files, or texts of the source.
+ALWAYS = ("tests/releases/", "tests/test_doctests.py", "tests/test_layout.py")
+
+
+def _weigh(path: str) -> int:
+    return CORE_WEIGHT if path.startswith(CORE) else 1
 
 
 class _Gate:
@@ -50,11 +56,11 @@ class _Gate:
         # A test may take a branch without checking it, so a branch still counts in a
         # second file of tests, and a little in the next ones.
         gain = sum(
-            (CORE_WEIGHT if branch.startswith(CORE) else 1)
-            / (1 + self._num_files[branch]) ** 2
+            _weigh(branch) / (1 + self._num_files[branch]) ** 2
             for branch in self._list_new(case)
         )
-        gain += FUNCTION_GAIN * (case.partition("[")[0] not in self._functions)
+        if case.partition("[")[0] not in self._functions:
+            gain += FUNCTION_GAIN * _weigh(case.removeprefix("tests/"))
         parts = {case, *self._measured[case].fixtures} - self._fixtures
         return gain / sum((self._measured[x].seconds for x in parts), start=0.01)
 
@@ -71,9 +77,11 @@ def choose_tiers(measured: Mapping[str, Measurement]) -> dict[str, str]:
         each = measured[case]
         seconds = sum(measured[name].seconds for name in (case, *each.fixtures))
         tiers[case] = "all" if each.is_slow or seconds > FAST_SECONDS else "fast"
-        if tiers[case] == "fast":
+        if tiers[case] == "all" and case.startswith(ALWAYS):
+            tiers[case] = "gate"
+        if tiers[case] != "all":
             gate.add(case)
-    files = {get_file(case) for case, tier in tiers.items() if tier == "fast"}
+    files = {get_file(case) for case, tier in tiers.items() if tier != "all"}
     queue = [(-gate.rate(case), case) for case in tiers if tiers[case] == "all"]
     heapq.heapify(queue)
     passed_over = []
