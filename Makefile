@@ -81,12 +81,15 @@ coverage: extras
 	$(call MEASURE,gate) $(WITH_EXTRAS) $(PYTEST) -m gate $(TESTS) || [[ $$? == 5 ]]
 	$(BIN)/python -m tests.helpers.line_coverage
 
-# A gap in the gate must not stop this target, since it is there to close it.
+# A gap in the gate must not stop this target, since it is there to close it. A case may be
+# cheap only because a costly one has compiled for it, which the second run finds out.
 tiers: extras
 	rm -rf .cache/measured
 	cp .ci/branches.pth $(VENV)/lib/python*/site-packages
 	$(WITH_EXTRAS) $(SLOW_PYTEST) --measure -m "gate or not slow" \
 	  --deselect tests/test_gate.py $(TESTS)
+	$(BIN)/python -m tests.helpers.choose_tiers
+	$(PYTEST) --measure -m fast $(TESTS) || [[ $$? == 5 ]]
 	$(BIN)/python -m tests.helpers.choose_tiers
 
 # Only slow tests need these.

@@ -27,7 +27,12 @@ CORE = (
 )
 CORE_WEIGHT = 3
 # Branches do not say what these catch: they check stored files, or texts of the source.
-ALWAYS = ("tests/releases/", "tests/test_doctests.py", "tests/test_layout.py")
+ALWAYS = (
+    "tests/releases/",
+    "tests/docs/test_docstrings.py",
+    "tests/test_doctests.py",
+    "tests/test_layout.py",
+)
 
 
 def _weigh(path: str) -> int:

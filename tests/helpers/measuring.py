@@ -39,7 +39,7 @@ def read_measurements(checkout: Path) -> dict[str, Measurement]:
             while file.peek(1):
                 name, each = pickle.load(file)
                 each.branches = set(map(sys.intern, each.branches))
-                # A fixture is dearer in the worker that compiled for it.
+                # Of several runs, the one that had to compile counts.
                 if name not in measured or each.seconds > measured[name].seconds:
                     measured[name] = each
     return measured
