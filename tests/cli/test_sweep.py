@@ -233,7 +233,7 @@ def test_the_table_ends_with_the_command_of_the_best(call):
 @pytest.mark.parametrize(
     ("vary", "options", "code", "words"),
     [
-        ("", (), 1, "has nothing to search"),
+        pytest.param("", (), 1, "has nothing to search", marks=pytest.mark.gate),
         (f"{LR} = 0.1 .. 1", (), 2, "say how long"),
         (f"{LR} = 0.1 .. 1", ("--for", "2"), 2, "write 90s, 30min"),
         (f"{LR} = 1 .. 0.1", ("--for", "2h"), 1, "a.diamond:4:29"),

@@ -133,6 +133,8 @@ def test_fragments_whose_turn_never_comes_are_counted() -> None:
         "2 of 4 fragments of the model are never averaged"
     )
     assert the("D062", streamed(rule, 0, 29)).message.startswith("the replicas over")
+    longest = Local(every=100, fragments=4, delay=25)
+    assert the("D062", streamed(longest, 0, 60)).message.startswith("3 of 4 fragments")
 
 
 MODELS = [
