@@ -78,4 +78,4 @@ def test_an_assumed_encoding_is_named(tmp_path, encoding, num_notes):
 
 def test_a_stored_run_keeps_the_names_that_its_weights_fit(tmp_path):
     rules, data = Origin(format=7).choose_rules(loads(SCHEME)), POLISH.encode("cp1250")
-    assert read(tmp_path, data[:9], rules) == data[:9].decode("cp1252")
+    assert read(tmp_path, data, rules) == data.decode("cp1252")
