@@ -22,11 +22,7 @@ import math
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, Field, dataclass, field, fields, is_dataclass
-from typing import (
-    Any,
-    ClassVar,
-    dataclass_transform,
-)
+from typing import Any, ClassVar, dataclass_transform
 
 import ml_dtypes
 import numpy as np

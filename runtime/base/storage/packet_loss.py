@@ -10,10 +10,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from diamond.runtime.base.storage import files
-from diamond.runtime.base.storage.untrusted_json import (
-    from_json,
-    parse_json,
-)
+from diamond.runtime.base.storage.untrusted_json import from_json, parse_json
 
 FOLDER = "sites"
 LOSS_FILE = "packet_loss.json"

@@ -20,10 +20,7 @@ from typing import Any
 
 from diamond.runtime.base.storage import files, presence
 from diamond.runtime.base.storage.run_layout import MANIFEST_FILE, MAX_MANIFEST_BYTES
-from diamond.runtime.base.storage.untrusted_json import (
-    from_json,
-    parse_json,
-)
+from diamond.runtime.base.storage.untrusted_json import from_json, parse_json
 from diamond.runtime.base.storage.visibility import wait_until_visible
 from diamond.runtime.failures import RunError, SetupError, format_reason
 from diamond.runtime.upgrade.metadata import upgrade_meta

@@ -22,10 +22,7 @@ from numpy.typing import NDArray
 from diamond.dsl.diagnostics.wording import escape_text
 from diamond.dsl.vocabulary.cohort import Among, Within
 from diamond.dsl.vocabulary.data import Table
-from diamond.runtime.base.storage.untrusted_json import (
-    Count,
-    from_json,
-)
+from diamond.runtime.base.storage.untrusted_json import Count, from_json
 from diamond.runtime.core.data.dataset import fold_name
 from diamond.runtime.core.data.source import ScanFormat
 

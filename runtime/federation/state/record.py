@@ -9,6 +9,7 @@ for its step.
 
 import secrets
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, NotRequired, TypedDict
 
@@ -302,7 +303,7 @@ class Record(StoredRecord):
         _write(run_dir, RECORD_FILE, self)
 
 
-def _parse_record(**stored: Any) -> Record:
+def _parse_record(stored: dict[str, Any]) -> Record:
     """Returns the record that has some fields of JSON, or raises `ValueError`."""
     record: Record = from_json(upgrade_record(stored), Record)
     record.meta = upgrade_meta(record.meta, record.format)
@@ -323,7 +324,7 @@ def read_record(run_dir: Path) -> Record:
     return _read(
         run_dir=run_dir,
         name=RECORD_FILE,
-        make=_parse_record,
+        parse=_parse_record,
         max_bytes=MAX_RECORD_BYTES,
         remedy=remedy,
     )
@@ -362,11 +363,6 @@ class SiteFile(StoredRecord):
         _write(run_dir, SITE_FILE, self)
 
 
-def _parse_site_file(**stored: Any) -> SiteFile:
-    site_file: SiteFile = from_json(stored, SiteFile)
-    return site_file
-
-
 def read_site_file(run_dir: Path) -> SiteFile:
     """Returns the content of the file, or that of a new one if there is none.
 
@@ -375,13 +371,14 @@ def read_site_file(run_dir: Path) -> SiteFile:
             of bytes that began again at 0 would let the site exceed its policy's limit.
     """
     remedy = "restore it, or delete it to count this run's bytes from 0"
-    return _read(
+    site_file: SiteFile = _read(
         run_dir=run_dir,
         name=SITE_FILE,
-        make=_parse_site_file,
+        parse=partial(from_json, hint=SiteFile),
         max_bytes=MAX_SITE_BYTES,
         remedy=remedy,
     )
+    return site_file
 
 
 def _write(run_dir: Path, name: str, state: Record | SiteFile) -> None:
@@ -393,18 +390,18 @@ def _write(run_dir: Path, name: str, state: Record | SiteFile) -> None:
 
 
 def _read[T](
-    run_dir: Path, name: str, make: Callable[..., T], max_bytes: int, remedy: str
+    run_dir: Path, name: str, parse: Callable[[Any], T], max_bytes: int, remedy: str
 ) -> T:
-    """Returns `make(**content)` of the file `name`, or `make()` if there is none.
+    """Parses the fields of the file `name`, or no fields if it is absent.
 
     Raises:
         SetupError: If the file is damaged. The message ends with `remedy`.
     """
     try:
         content = parse_json(files.read_regular(run_dir, name, max_bytes))
-        return make(**check_version(content, run_dir / name))
+        return parse(check_version(content, run_dir / name))
     except FileNotFoundError:
-        return make()
+        return parse({})
     except (OSError, ValueError, TypeError) as error:
         raise DamagedFileError(
             f"{run_dir / name} cannot be read: {format_reason(error)}; {remedy}"

@@ -20,10 +20,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from diamond.dsl.vocabulary.external_models.imported import LAYOUT_FILE
-from diamond.runtime.base.storage.untrusted_json import (
-    from_json,
-    parse_json,
-)
+from diamond.runtime.base.storage.untrusted_json import from_json, parse_json
 from diamond.runtime.base.weights.lazy import (
     Deferred,
     Index,

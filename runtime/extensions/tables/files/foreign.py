@@ -281,12 +281,13 @@ def _decode_variables(variables: list[Any], encoding: str | None) -> Any:
 
     with contextlib.suppress(UnicodeError):
         return decode(variables, "utf-8")
-    advice = None
     try:
         variables = decode(variables, encoding or "cp1252")
     except UnicodeError, LookupError:
-        advice = ENCODING_ADVICE
-    if advice := advice or (None if encoding else advise_on_encoding(texts)):
+        advice: str | None = ENCODING_ADVICE
+    else:
+        advice = None if encoding else advise_on_encoding(texts)
+    if advice:
         raise ValueError(f"its text is in another encoding: {advice}")
     return variables
 
