@@ -24,7 +24,7 @@ LAYERS = {
         merge source_map bases fixes load holes
     """,
     "compiler": """
-        backend plan exchange parallelism optimizers transformation
+        backend plan kernels exchange parallelism optimizers transformation
         step step/offload passes cost program actors
     """,
     "runtime": """
@@ -43,8 +43,7 @@ LAYERS = {
         copies decoding site coordinator
     """,
     "compiler/backend": """
-        device_grid cores processor convolutions compat folding
-        fused_update collector random_bits vectorize labels
+        device_grid cores processor compat folding collector random_bits labels
     """,
 }
 UPGRADE = "runtime/upgrade"

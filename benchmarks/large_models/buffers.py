@@ -21,6 +21,7 @@ from jaxlib.xla_client import DeviceList
 from diamond.compiler.backend.compat import get_compiler_options, make_mesh
 from diamond.compiler.backend.compat.compilation import WITHOUT_CUDNN
 from diamond.compiler.backend.compat.lowering import lower_traced
+from diamond.compiler.kernels.cpu.convolutions import convolve
 from diamond.runtime.base.targets import describe_devices
 
 CARD = "rtx4090"
@@ -33,7 +34,7 @@ def count_assigned_bytes(traced: jax.stages.Traced, mesh: Mesh, folder: Path) ->
     `mesh` is one described `CARD`. XLA writes to `folder`, which must not exist yet.
     """
     folder.mkdir()
-    (folder / _PROGRAM).write_text(lower_traced(traced, mesh, None).as_text())
+    (folder / _PROGRAM).write_text(lower_traced(traced, mesh, None, convolve).as_text())
     with subprocess.Popen([sys.executable, "-m", __name__, folder]) as child:
         # This report follows the list of buffers, which is thus complete.
         while child.poll() is None and not any(folder.glob("*memory-usage-report.txt")):

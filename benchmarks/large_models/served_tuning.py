@@ -94,7 +94,7 @@ def tune(folder: Path, logs: Path, phases: Phases, steps: int) -> None:
 def check_export(folder: Path) -> None:
     """Compares the last rows of every exported tensor with what NF4 and LoRA define."""
     # JAX is imported only now, since a child's peak starts from its parent's memory.
-    from diamond.compiler.parallelism.layers.packing import FORMATS
+    from diamond.compiler.kernels.quantized_matmul.packing import FORMATS
 
     levels = FORMATS["nf4"].levels
     base, adapter, merged = (

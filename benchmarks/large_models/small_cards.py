@@ -24,7 +24,7 @@ from unittest import mock
 import diamond
 from benchmarks.large_models.roofline import Schedule
 from diamond.compiler.actors.stages import estimates
-from diamond.compiler.backend.compat import compile_traced
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.estimation.estimates import (
     add_activation_memory,

@@ -18,7 +18,8 @@ import jax.numpy as jnp
 from jax.sharding import PartitionSpec
 
 from benchmarks.large_models.roofline import Schedule
-from diamond.compiler.backend.compat import compile_traced, make_mesh
+from diamond.compiler.backend.compat import make_mesh
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.parallelism.stages.messages import (
     StageCodec,
     decode_message,

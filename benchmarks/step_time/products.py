@@ -18,7 +18,8 @@ import jax
 import numpy as np
 
 from benchmarks.common.interleave import summarize
-from diamond.compiler.backend.compat import compile_traced, make_mesh
+from diamond.compiler.backend.compat import make_mesh
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.runtime.devices import keep_memory
 
 # The tokens, inputs and outputs of the widest layers in `against_pytorch`.

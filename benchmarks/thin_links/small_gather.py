@@ -20,8 +20,8 @@ from benchmarks.planning.prediction.collectives import (
     time_once,
 )
 from benchmarks.thin_links.frontier.diamond_steps import join_hosts
-from diamond.compiler.backend.compat import compile_traced
 from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import estimate_message_seconds
 

@@ -38,8 +38,9 @@ from diamond.compiler.actors.axis_analysis import (
 )
 from diamond.compiler.actors.collectives import Array, Contribution
 from diamond.compiler.actors.subprogram_turns import SubprogramTurns
-from diamond.compiler.backend.compat import compile_on_call, run_jaxpr
+from diamond.compiler.backend.compat import run_jaxpr
 from diamond.compiler.exchange.contract import Tree
+from diamond.compiler.kernels.compiling import compile_on_call
 from diamond.compiler.step.state import add_dims, drop_dims
 
 # Sends one member's contributions to a batch of collectives and blocks until it has the

@@ -21,12 +21,9 @@ import jax
 import jax.numpy as jnp
 from jax.sharding import AbstractMesh, Mesh
 
-from diamond.compiler.backend.compat import (
-    compile_traced,
-    get_manual_device_kind,
-    is_on_cpus,
-)
+from diamond.compiler.backend.compat import get_manual_device_kind, is_on_cpus
 from diamond.compiler.exchange.wire import uses_gloo
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.plan.scopes import DIRECT_GATHER, DIRECT_SCATTER
 from diamond.compiler.plan.transports import is_gathered_directly, is_scattered_directly

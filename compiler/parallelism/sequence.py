@@ -48,7 +48,7 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.layers.fused_attention import (
+from diamond.compiler.kernels.attention.table import (
     AttentionChoice,
     make_case,
     record_choice,

@@ -84,12 +84,12 @@ from jax.custom_derivatives import custom_vjp
 from diamond.compiler.backend.labels import label
 from diamond.compiler.exchange.contract import Leaves, Tree
 from diamond.compiler.exchange.payloads.bucket import round_up
-from diamond.compiler.parallelism.layers.group import DeviceGroup, apply_linear
-from diamond.compiler.parallelism.layers.precision import (
+from diamond.compiler.kernels.precision import (
     move_as_bits,
     round_to_bf16,
     widen_to_fp32,
 )
+from diamond.compiler.parallelism.layers.group import DeviceGroup, apply_linear
 from diamond.compiler.parallelism.layers.remat import (
     make_checkpoint_policy,
     saves_activations,

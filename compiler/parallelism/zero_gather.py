@@ -14,13 +14,13 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.exchange.contract import Tree
+from diamond.compiler.kernels.precision import round_to_bf16
 from diamond.compiler.parallelism.layers.block_loop import (
     BlockFeed,
     LoopSettings,
     make_feed,
     stack_blocks,
 )
-from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.parallelism.stages.block_paths import (
     find_layer_dims,
     split_block_name,

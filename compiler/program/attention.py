@@ -10,11 +10,11 @@ from collections.abc import Sequence
 from jax.extend import core
 from jax.sharding import AbstractDevice
 
-from diamond.compiler.parallelism.layers.fused_attention import (
+from diamond.compiler.kernels.attention.table import (
     AttentionChoice,
     list_choices,
 )
-from diamond.compiler.parallelism.layers.kernel_trial import TRIAL_FAILS
+from diamond.compiler.kernels.trial import TRIAL_FAILS
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.estimation.estimates import trace_step

@@ -13,7 +13,7 @@ import jax
 from jax.sharding import Mesh
 
 from diamond.compiler.backend.compat import make_mesh, use_fp32_products
-from diamond.compiler.parallelism.layers.fused_attention import (
+from diamond.compiler.kernels.attention.table import (
     agree_on_kernels,
     needs_agreement,
 )

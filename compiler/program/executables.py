@@ -17,14 +17,14 @@ from jax.sharding import AbstractMesh, Mesh, NamedSharding, PartitionSpec
 
 from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.backend.compat import (
-    compile_traced,
     get_compiler_options,
     get_optimization_limits,
 )
 from diamond.compiler.backend.folding import UNFOLDED, Folding
-from diamond.compiler.backend.fused_update import fuse_updates
 from diamond.compiler.exchange.direct_collectives import compile_with_direct_collectives
 from diamond.compiler.exchange.redundancy.coded import repeat_rows, repeat_shapes
+from diamond.compiler.kernels.compiling import compile_traced
+from diamond.compiler.kernels.cpu.fused_update import fuse_updates
 from diamond.compiler.parallelism.population import copy_member, find_population_axis
 from diamond.compiler.parallelism.rows import make_routes_shape
 from diamond.compiler.plan import Plan

@@ -21,11 +21,11 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import PartitionSpec
 
+from diamond.compiler.kernels.precision import cast_floats
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis, find_member_axis
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.precision import cast_floats
 from diamond.compiler.parallelism.model_axes import UNSHARDED, find_model_axes
 from diamond.compiler.parallelism.pipeline import count_microbatches, make_stage_group
 from diamond.compiler.parallelism.stages.stacked_blocks import (

@@ -17,8 +17,8 @@ from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.backend.compat import make_abstract_mesh
 from diamond.compiler.backend.folding import UNFOLDED, Folding
 from diamond.compiler.cost.memory import count_peak_bytes
+from diamond.compiler.kernels.precision import round_to_bf16
 from diamond.compiler.parallelism.ensemble import find_member_axis
-from diamond.compiler.parallelism.layers.precision import round_to_bf16
 from diamond.compiler.parallelism.padding import find_padded_shape, resize_array
 from diamond.compiler.parallelism.sharding import drop_zero_axes
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_blocks

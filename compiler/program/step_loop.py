@@ -19,7 +19,7 @@ import numpy as np
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.backend.collector import pause_collector
-from diamond.compiler.backend.compat import compile_traced
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.parallelism.model_axes import find_model_axes
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import (

@@ -2,7 +2,7 @@
 
 from jax.sharding import Mesh
 
-from diamond.compiler.backend.compat import compile_traced
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT, Plan
 from diamond.compiler.plan.plan import list_step_variants
 from diamond.compiler.program.executables import Executables

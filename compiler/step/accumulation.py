@@ -17,7 +17,7 @@ import jax
 from diamond.compiler.backend.compat import is_traced_for_cpu
 from diamond.compiler.backend.cores import count_cores
 from diamond.compiler.backend.labels import label
-from diamond.compiler.parallelism.layers.packing import zero_packed
+from diamond.compiler.kernels.quantized_matmul.packing import zero_packed
 from diamond.compiler.step.model_variables import Variables
 from diamond.compiler.step.task import Batch, Metrics, Params, make_zeros
 

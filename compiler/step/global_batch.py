@@ -29,8 +29,8 @@ import jax.numpy as jnp
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.backend.compat import dce_jaxpr
+from diamond.compiler.kernels.precision import move_as_bits, widen_to_fp32
 from diamond.compiler.parallelism.layers.group import apply_linear
-from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.accumulation import (
     LossWithAux,

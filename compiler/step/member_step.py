@@ -19,10 +19,10 @@ import jax
 import optax
 
 from diamond.compiler.backend.compat import is_traced_for_one_cpu
-from diamond.compiler.backend.convolutions.updates import Optimize, vectorize_update
-from diamond.compiler.backend.fused_update import run_fused, should_fuse
 from diamond.compiler.backend.labels import label
 from diamond.compiler.exchange.contract import Leaves, Tree
+from diamond.compiler.kernels.cpu.convolutions.updates import Optimize, vectorize_update
+from diamond.compiler.kernels.cpu.fused_update import run_fused, should_fuse
 from diamond.compiler.plan import APPLY_PENDING, CORRECT_DRIFT, Subject
 from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.bound_exchanges import ActiveExchanges, BoundExchange

@@ -4,7 +4,7 @@ XLA's time to compile a function, and JAX's to call it, grow with the number of 
 arguments, and a state has several for each layer. A `Stacker` therefore has a compiled
 function take and return one array for all blocks. Outside, a tree keeps its structure,
 and has a `StackedLeaf` in the place of each row. Inside, the function gets the rows,
-and `backend/vectorize/` merges what it does to them.
+and `kernels/cpu/vectorize/` merges what it does to them.
 
 Other code reads a `StackedLeaf` on the host, which suits only one process's CPUs.
 """
@@ -21,7 +21,7 @@ import jax.numpy as jnp
 import numpy as np
 from jax.sharding import NamedSharding, PartitionSpec, Sharding
 
-from diamond.compiler.backend.vectorize import vectorize_rows
+from diamond.compiler.kernels.cpu.vectorize import vectorize_rows
 from diamond.compiler.parallelism.layers.block_loop import MAX_STACKED_VALUES
 from diamond.compiler.parallelism.stages.block_paths import split_block_name
 from diamond.compiler.parallelism.zero_gather import are_blocks_alike

@@ -17,9 +17,9 @@ import jax
 import jax.numpy as jnp
 import optax
 
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.compiler.optimizers.build import Numbers as Numbers
 from diamond.compiler.optimizers.build import build_outer_optimizer
-from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.parallelism.whole_matrices import ParamLayout

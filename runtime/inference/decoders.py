@@ -25,10 +25,10 @@ import jax.numpy as jnp
 import numpy as np
 
 from diamond.compiler.backend.compat import use_fp32_products
+from diamond.compiler.kernels.attention.online_softmax import split_heads
+from diamond.compiler.kernels.precision import fp32_einsum
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
-from diamond.compiler.parallelism.layers.online_softmax import split_heads
-from diamond.compiler.parallelism.layers.precision import fp32_einsum
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import Params, make_zeros
 from diamond.dsl.vocabulary.external_models.hugging_face import count_positions

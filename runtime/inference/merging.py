@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.compiler.parallelism.layers.packing import Packing
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.base.weights.lazy import Deferred, Index, Weights

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from diamond.compiler.parallelism.layers.packing import FORMATS
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS
 from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG, read_config
 from diamond.dsl.vocabulary.external_models.imported import KEPT_FOLDER, get_folder
 from diamond.dsl.vocabulary.external_models.quantization import QUANTIZATION

@@ -13,8 +13,8 @@ import jax
 from flax import nnx
 from flax.nnx.traversals import unflatten_mapping
 
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis
-from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.step.task import Params
 from diamond.dsl.diagnostics.wording import format_bytes

@@ -14,12 +14,15 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
-from diamond.compiler.parallelism.layers.cudnn_attention import cudnn_attention
-from diamond.compiler.parallelism.layers.expert_tiles import sort_by_expert
-from diamond.compiler.parallelism.layers.kernels import EightBitKernel, apply_kernel
-from diamond.compiler.parallelism.layers.packing import Packed, Packing
-from diamond.runtime.core.models.factored_logits import FactoredLogits
+from diamond.compiler.kernels.attention.blockwise import blockwise_attention
+from diamond.compiler.kernels.attention.cudnn import cudnn_attention
+from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
+from diamond.compiler.kernels.grouped_matmul.tiles import sort_by_expert
+from diamond.compiler.kernels.quantized_matmul.linear import (
+    EightBitKernel,
+    apply_kernel,
+)
+from diamond.compiler.kernels.quantized_matmul.packing import Packed, Packing
 from tests.helpers.kernels import stand_in_for_cudnn
 
 

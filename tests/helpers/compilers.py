@@ -23,7 +23,7 @@ import pytest
 from jax.sharding import Mesh, NamedSharding, PartitionSpec
 
 import diamond
-from diamond.compiler.backend.compat import compile_traced
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.plan import MeshAxis, Message, Plan
 from diamond.compiler.plan.messages import StrategyTraffic
 from diamond.compiler.program.build import build_program

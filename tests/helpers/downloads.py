@@ -6,7 +6,7 @@ import math
 import ml_dtypes
 import numpy as np
 
-from diamond.compiler.parallelism.layers.packing import FORMATS
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS
 from tests.helpers.model_folders import make_tensors, write_chat_model, write_folder
 
 STATE = ".quant_state.bitsandbytes__nf4"

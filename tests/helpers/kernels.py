@@ -15,7 +15,8 @@ import jax.numpy as jnp
 from jax._src.cudnn import fused_attention_stablehlo as primitives
 
 from diamond.compiler.backend.compat import get_manual_device_kind
-from diamond.compiler.parallelism.layers import cudnn_attention, fused_attention
+from diamond.compiler.kernels.attention import cudnn as cudnn_attention
+from diamond.compiler.kernels.attention import table as fused_attention
 
 H100 = "NVIDIA H100"
 

@@ -7,7 +7,7 @@ from unittest import mock
 from jax.extend import core
 
 from diamond.compiler.backend.compat import iter_inner_jaxprs
-from diamond.compiler.parallelism.layers import token_blocks
+from diamond.compiler.kernels import token_blocks
 
 
 @contextlib.contextmanager

@@ -19,7 +19,7 @@ from cryptography import x509
 from diamond.compiler.actors.island import Island
 from diamond.compiler.actors.stages.cut import cut_model
 from diamond.compiler.actors.stages.groups import waits_for_group
-from diamond.compiler.backend.compat import compile_on_call
+from diamond.compiler.kernels.compiling import compile_on_call
 from diamond.compiler.plan.plan import find_due_exchanges
 from diamond.compiler.program.batches import put_global_array
 from diamond.compiler.program.initializer import Initializer

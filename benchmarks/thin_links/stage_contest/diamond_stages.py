@@ -22,7 +22,7 @@ from benchmarks.thin_links.stage_contest.trials import (
     NUM_STAGES,
 )
 from diamond.compiler.actors.stages.cut import StageFunction, StagePart
-from diamond.compiler.backend.compat import compile_traced
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.parallelism.bottleneck import pad_channels
 from diamond.compiler.parallelism.stages.messages import decode_message, encode_message
 from diamond.compiler.step.task import Batch, Params

@@ -19,7 +19,7 @@ from typing import Any
 import jax
 
 from diamond.compiler.cost.machine import look_up_machine
-from diamond.compiler.parallelism.layers.token_blocks import choose_block_size, is_long
+from diamond.compiler.kernels.token_blocks import choose_block_size, is_long
 from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensors
 from diamond.compiler.plan import Plan
 from diamond.dsl.vocabulary.hardware import GPU_SHARE

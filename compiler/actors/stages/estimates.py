@@ -43,12 +43,8 @@ from diamond.compiler.actors.stages.update import (
     split_state,
 )
 from diamond.compiler.backend.collector import pause_collector
-from diamond.compiler.backend.compat import (
-    compile_traced,
-    dce_jaxpr,
-    make_abstract_mesh,
-    make_mesh,
-)
+from diamond.compiler.backend.compat import dce_jaxpr, make_abstract_mesh, make_mesh
+from diamond.compiler.kernels.compiling import compile_traced
 from diamond.compiler.passes.count_collectives import count_traffic
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.passes.route_exchanges import to_shapes

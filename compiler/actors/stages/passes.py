@@ -34,8 +34,8 @@ from jax.sharding import AbstractMesh, PartitionSpec
 from diamond.compiler.actors.stages.cut import StageFunction, StagePart
 from diamond.compiler.actors.stages.products import CutPasses
 from diamond.compiler.actors.stages.slices import SlicedFunction
+from diamond.compiler.kernels.quantized_matmul.packing import zero_packed
 from diamond.compiler.parallelism.bottleneck import pad_channels
-from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.parallelism.sharding import find_full_tensor, shard_tensors
 from diamond.compiler.parallelism.stages.messages import (
     StageCodec,

@@ -17,6 +17,7 @@ import jax
 from jax.extend import core
 
 from diamond.compiler.backend.compat import dce_jaxpr, is_var, run_jaxpr
+from diamond.compiler.kernels.remat_names import COSTLY_NAMES
 from diamond.compiler.parallelism.layers import remat
 from diamond.compiler.parallelism.stages.split_backward import (
     collect_inputs,
@@ -139,4 +140,4 @@ def _is_costly(equation: core.JaxprEqn) -> bool:
     if primitive.name in ("dot_general", "conv_general_dilated"):
         operands = (x.aval for x in equation.invars)
         return not remat.is_adapter_product(primitive, *operands, **params)
-    return primitive.name == "name" and params["name"] in remat.COSTLY_NAMES
+    return primitive.name == "name" and params["name"] in COSTLY_NAMES

@@ -44,7 +44,8 @@ from diamond.compiler.actors.stages.update import (
 )
 from diamond.compiler.actors.subprogram_turns import locate_layers
 from diamond.compiler.backend.collector import pause_collector
-from diamond.compiler.backend.compat import compile_on_call, get_compiler_options
+from diamond.compiler.backend.compat import get_compiler_options
+from diamond.compiler.kernels.compiling import compile_on_call
 from diamond.compiler.passes.run_passes import WholeModel
 from diamond.compiler.passes.trace_task import list_tensors, plan_scheme
 from diamond.compiler.plan import Plan, TensorSpec

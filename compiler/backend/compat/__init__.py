@@ -5,10 +5,6 @@ every private name that Diamond uses.
 """
 
 from diamond.compiler.backend.compat.compilation import (
-    compile_on_call as compile_on_call,
-)
-from diamond.compiler.backend.compat.compilation import compile_traced as compile_traced
-from diamond.compiler.backend.compat.compilation import (
     get_compiler_options as get_compiler_options,
 )
 from diamond.compiler.backend.compat.compilation import (

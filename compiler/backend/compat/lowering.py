@@ -1,7 +1,6 @@
 """Lowers a step with faster convolutions and collectives for CPUs.
 
-JAX has no public way to replace a lowering rule for one program. A rule whose private
-names are missing is left out, and JAX's own rule then computes the same more slowly.
+JAX has no public way to replace a lowering rule for one program.
 """
 
 import functools
@@ -16,7 +15,6 @@ from diamond.compiler.backend.compat.meshes import get_manual_device_kind, is_on
 from diamond.compiler.backend.compat.private import (
     get_private,
 )
-from diamond.compiler.backend.convolutions import convolve
 from diamond.compiler.backend.cores import count_cores
 
 # Maps the kind, the operand's bytes and the mesh axes of an all-gather or a
@@ -31,6 +29,7 @@ def lower_traced(
     traced: jax.stages.Traced,
     mesh: Mesh | AbstractMesh,
     replace: ReplaceCollective | None,
+    convolve: Callable[..., jax.Array],
 ) -> Any:
     """Lowers with rules of Diamond's own, which leave other programs as they are."""
 

@@ -26,9 +26,8 @@ from jax.extend.core import Primitive
 from jax.interpreters import ad, batching, mlir
 
 from diamond.compiler.backend.labels import label
+from diamond.compiler.kernels.remat_names import BLOCK_INPUT, COLLECTIVE_OUTPUT
 from diamond.compiler.parallelism.layers.remat import (
-    BLOCK_INPUT,
-    COLLECTIVE_OUTPUT,
     is_adapter_product,
     make_checkpoint_policy,
     saves_activations,

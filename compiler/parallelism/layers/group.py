@@ -22,8 +22,8 @@ from jax.ad_checkpoint import checkpoint_name
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.backend.labels import label
-from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
-from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
+from diamond.compiler.kernels.precision import move_as_bits, widen_to_fp32
+from diamond.compiler.kernels.remat_names import COLLECTIVE_OUTPUT
 
 
 def apply_linear[T](forward: Callable[[T], T], transpose: Callable[[T], T], x: T) -> T:

@@ -22,8 +22,8 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 
 
 @dataclass(frozen=True)

@@ -25,14 +25,12 @@ from typing import Any, cast
 import jax
 from jax.ad_checkpoint import checkpoint_name
 
-# `checkpoint_name` tags that the policies select values by.
-BLOCK_INPUT = "block"
-COLLECTIVE_OUTPUT = "summed"
-ATTENTION_OUTPUT = "attended"
-EXPERT_PRODUCT = "expert product"
-EIGHT_BIT_PRODUCT = "eight-bit product"
-# These are the costly values that no single operation of a trace computes.
-COSTLY_NAMES = COLLECTIVE_OUTPUT, ATTENTION_OUTPUT, EXPERT_PRODUCT, EIGHT_BIT_PRODUCT
+from diamond.compiler.kernels.remat_names import (
+    BLOCK_INPUT,
+    COLLECTIVE_OUTPUT,
+    COSTLY_NAMES,
+)
+
 _MAX_ADAPTER_RANK = 32
 # Primitives that merely fetch, reshape or cast. Saving their outputs for the backward
 # pass could keep a copy of a parameter in memory.

@@ -32,20 +32,20 @@ from jax.custom_derivatives import custom_vjp
 from optax.tree_utils import tree_add, tree_where
 
 from diamond.compiler.backend.labels import label
-from diamond.compiler.parallelism.layers.blockwise_attention import (
+from diamond.compiler.kernels.attention.blockwise import (
     Documents,
     attend_chunk,
     attend_chunk_vjp,
 )
-from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.online_softmax import (
+from diamond.compiler.kernels.attention.online_softmax import (
     KeyValue,
     SoftmaxSums,
     make_query_residuals,
     merge_sums,
     scale_by_head_dim,
 )
-from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
+from diamond.compiler.kernels.remat_names import COLLECTIVE_OUTPUT
+from diamond.compiler.parallelism.layers.group import DeviceGroup
 
 
 class _Gradients(NamedTuple):

@@ -16,7 +16,7 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.layers.expert_tiles import ExpertTiles, sort_by_expert
+from diamond.compiler.kernels.grouped_matmul.tiles import ExpertTiles, sort_by_expert
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.token_shares import TokenShares
 from diamond.compiler.plan.scopes import RARE_SCOPE

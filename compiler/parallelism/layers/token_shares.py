@@ -21,9 +21,9 @@ import jax
 import jax.numpy as jnp
 from jax.ad_checkpoint import checkpoint_name
 
+from diamond.compiler.kernels.precision import move_as_bits, widen_to_fp32
+from diamond.compiler.kernels.remat_names import COLLECTIVE_OUTPUT
 from diamond.compiler.parallelism.layers.group import DeviceGroup, apply_linear
-from diamond.compiler.parallelism.layers.precision import move_as_bits, widen_to_fp32
-from diamond.compiler.parallelism.layers.remat import COLLECTIVE_OUTPUT
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from diamond.compiler.exchange.payloads.compressed_mean import (
     with_block_counts,
 )
 from diamond.compiler.exchange.payloads.integers import max_abs, quantize
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.parallelism.stages import rotated, token_bits, token_prediction
 from diamond.dsl.vocabulary import Cast, Int8, Rotated
 from diamond.dsl.vocabulary.plugins import PluginCodec

@@ -14,7 +14,7 @@ import jax
 from jax.extend import core
 
 from diamond.compiler.backend.compat import is_var, read_atom, run_equations
-from diamond.compiler.parallelism.layers.packing import zero_packed
+from diamond.compiler.kernels.quantized_matmul.packing import zero_packed
 
 Equations = Sequence[core.JaxprEqn]
 InputVjp = Callable[[Any], tuple[jax.Array, list[jax.Array]]]

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
+from diamond.compiler.kernels.quantized_matmul.packing import zero_packed
 from diamond.compiler.parallelism.bottleneck import pad_channels
-from diamond.compiler.parallelism.layers.packing import zero_packed
 from diamond.compiler.parallelism.stages.slots import UNUSED, Instruction, SlottedTable
 from diamond.compiler.parallelism.stages.split_backward import (
     SplitBackward,

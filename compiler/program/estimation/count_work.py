@@ -17,8 +17,8 @@ from diamond.compiler.backend.compat import (
     iter_equations,
     iter_inner_jaxprs,
 )
-from diamond.compiler.parallelism.layers.fused_attention import find_choice
-from diamond.compiler.parallelism.layers.precision import is_eight_bit
+from diamond.compiler.kernels.attention.table import find_choice
+from diamond.compiler.kernels.precision import is_eight_bit
 from diamond.compiler.plan import Work
 from diamond.compiler.plan.scopes import (
     FINDING_SCALES,

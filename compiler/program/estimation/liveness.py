@@ -26,7 +26,7 @@ import jax
 from jax.extend import core
 
 from diamond.compiler.backend.compat import count_scan_operands
-from diamond.compiler.backend.convolutions import convolve
+from diamond.compiler.kernels.cpu.convolutions import convolve
 from diamond.compiler.plan.work import count_atom_bytes
 from diamond.compiler.program.estimation.dataflow import (
     ArrayNode,

@@ -15,7 +15,7 @@ import jax.numpy as jnp
 from jax.extend import core
 
 from diamond.compiler.backend.compat import count_scan_operands, iter_inner_jaxprs
-from diamond.compiler.parallelism.layers.precision import is_eight_bit
+from diamond.compiler.kernels.precision import is_eight_bit
 from diamond.compiler.plan.scopes import count_turns, parse_used_share
 from diamond.compiler.step.task import BatchShapes
 

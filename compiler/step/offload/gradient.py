@@ -15,8 +15,8 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.backend.labels import label
-from diamond.compiler.parallelism.layers.packing import zero_packed
-from diamond.compiler.parallelism.layers.precision import cast_floats
+from diamond.compiler.kernels.precision import cast_floats
+from diamond.compiler.kernels.quantized_matmul.packing import zero_packed
 from diamond.compiler.parallelism.stages.block_paths import (
     split_block_name,
 )

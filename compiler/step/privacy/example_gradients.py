@@ -38,9 +38,9 @@ from diamond.compiler.backend.compat import (
     is_var,
     run_jaxpr,
 )
-from diamond.compiler.backend.convolutions import factor_kernel_gradient
 from diamond.compiler.exchange.contract import Leaves
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
+from diamond.compiler.kernels.cpu.convolutions import factor_kernel_gradient
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.step.task import Batch
 
 # The gradients of one chunk of examples may take this many bytes. On a CPU, the limit

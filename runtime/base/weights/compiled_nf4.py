@@ -12,7 +12,7 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.layers.packing import FORMATS, Packing, quantize
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS, Packing, quantize
 
 _NF4 = FORMATS["nf4"]
 # XLA takes subnormal numbers for zero. That changes no code while a group's scale is

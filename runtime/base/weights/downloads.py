@@ -21,7 +21,7 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from diamond.compiler.parallelism.layers.packing import FORMATS
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS
 from diamond.dsl.vocabulary.external_models.hugging_face import read_config
 from diamond.dsl.vocabulary.external_models.quantization import (
     QUANTIZATION,

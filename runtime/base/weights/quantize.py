@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from diamond.compiler.backend.compat.meshes import has_started_backend
-from diamond.compiler.parallelism.layers.packing import FORMATS, Packing, quantize
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS, Packing, quantize
 from diamond.compiler.step.lookups import find_host
 from diamond.runtime.base.weights.chunks import run_on_all_cores
 from diamond.runtime.base.weights.compiled_nf4 import pack_nf4

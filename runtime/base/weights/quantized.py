@@ -1,7 +1,8 @@
 """Represents a matrix that a file holds in few bits, and decodes only what is read.
 
 Every format stores rows of *codes*, one row for each output. A value is its code's
-level times a *scale* that neighbouring values share, as in `layers/packing.py`.
+level times a *scale* that neighbouring values share, as in
+`kernels/quantized_matmul/packing.py`.
 """
 
 import math
@@ -12,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.layers.packing import FORMATS
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS
 from diamond.runtime.failures import DataError
 
 Array = NDArray[Any]

@@ -2,9 +2,9 @@
 
 Start reading at `build.py`, which constructs a model from its configuration: `mlp.py`,
 `convnet.py`, `resnet.py`, `clicks.py`, `transformer.py`, or its mixture of experts in
-`mixture.py`. Their parts are in `layers.py`, `attention.py`, `blocks.py` and
-`factored_logits.py`, and `initial_noise.py` draws their weights. `adapters.py` can add
-low-rank adapters to any model, and `stacked.py` prepares one for a pipeline.
+`mixture.py`. Their parts are in `layers.py`, `attention.py` and `blocks.py`, and
+`initial_noise.py` draws their weights. `adapters.py` can add low-rank adapters to any
+model, and `stacked.py` prepares one for a pipeline.
 For stages on hosts of their own, `deep_transformer.py` builds only one block at first.
 
 `functional.py` then turns such a model, or a user's own, into the `init` and `apply`

@@ -14,8 +14,8 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.parallelism.bottleneck import Origin
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.dsl.vocabulary.models import Transformer
 from diamond.runtime.core.models.layers import make_constant_param, make_normal_param
 

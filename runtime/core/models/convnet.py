@@ -13,7 +13,7 @@ import jax.numpy as jnp
 from flax import nnx
 
 from diamond.compiler.backend.compat import is_traced_for_cpu
-from diamond.compiler.backend.convolutions.chunks import store
+from diamond.compiler.kernels.cpu.convolutions.chunks import store
 from diamond.dsl.vocabulary.models import ConvNet
 from diamond.runtime.core.models import layers
 

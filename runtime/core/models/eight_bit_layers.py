@@ -24,7 +24,10 @@ from diamond.compiler.backend.compat import (
     is_var,
     replace_equations,
 )
-from diamond.compiler.parallelism.layers.kernels import EightBitKernel, apply_kernel
+from diamond.compiler.kernels.quantized_matmul.linear import (
+    EightBitKernel,
+    apply_kernel,
+)
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.stages.block_paths import Keys
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS

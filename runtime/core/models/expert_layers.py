@@ -7,9 +7,9 @@ from typing import Any
 import jax
 from flax import nnx
 
+from diamond.compiler.kernels.quantized_matmul.linear import Kernel, StoredKernel
+from diamond.compiler.kernels.quantized_matmul.packing import Packed
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.kernels import Kernel, StoredKernel
-from diamond.compiler.parallelism.layers.packing import Packed
 from diamond.runtime.core.models.layers import read_kernel
 
 # `(rows, kernels) -> rows` multiplies each row by its expert's kernel, `[E, m, n]`.

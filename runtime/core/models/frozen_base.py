@@ -2,7 +2,7 @@
 
 Linear layers and experts are *packed* in few bits. Embeddings, the output head and the
 routers of a mixture are not: they are a small part of a large model, and rounding them
-does the most harm. `layers/packing.py` of the compiler has the formats.
+does the most harm. `kernels/quantized_matmul/packing.py` has the formats.
 """
 
 import math
@@ -14,7 +14,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS, Packing
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.plan import EXPERT_DIM
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT

@@ -20,7 +20,7 @@ import numpy as np
 from flax import nnx
 from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 
-from diamond.compiler.parallelism.layers.packing import Packing
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import BlockOrder
 from diamond.compiler.step.task import BlockUse, Params

@@ -19,17 +19,17 @@ import jax.numpy as jnp
 from flax import nnx
 
 from diamond.compiler.backend.compat import is_traced_for_cpu
-from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.head_shares import HeadShares
-from diamond.compiler.parallelism.layers.kernels import (
+from diamond.compiler.kernels.precision import fp32_einsum, widen_to_fp32
+from diamond.compiler.kernels.quantized_matmul.linear import (
     EightBitKernel,
     Kernel,
     StoredKernel,
     apply_kernel,
     widen,
 )
-from diamond.compiler.parallelism.layers.packing import Packed
-from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
+from diamond.compiler.kernels.quantized_matmul.packing import Packed
+from diamond.compiler.parallelism.layers.group import DeviceGroup
+from diamond.compiler.parallelism.layers.head_shares import HeadShares
 from diamond.compiler.parallelism.layers.token_shares import TokenShares
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.runtime.core.models.example_keys import sample_uniform_at

@@ -4,7 +4,7 @@ It replaces the dense transformer if the model has `experts`, or if a mesh axis 
 `expert` strategy. A router sends each token to its top-k experts. With a `capacity`,
 every expert has a fixed number of slots, and choices beyond them are dropped. See
 `compiler/parallelism/expert.py` for the equations, the slot assignment and the
-communication cost. Otherwise `expert_tiles.py` applies the experts to all choices.
+communication cost. Otherwise `kernels/grouped_matmul/` serves all choices.
 
 The `apply_with_*` functions let losses treat dense models and mixtures uniformly.
 """
@@ -21,15 +21,15 @@ from flax import nnx
 from jax.ad_checkpoint import checkpoint_name
 
 from diamond.compiler.backend.labels import label
+from diamond.compiler.kernels.grouped_matmul.tiles import ExpertTiles, sort_by_expert
+from diamond.compiler.kernels.precision import widen_to_fp32
+from diamond.compiler.kernels.quantized_matmul.linear import Kernel, apply_kernel
+from diamond.compiler.kernels.remat_names import EXPERT_PRODUCT
 from diamond.compiler.parallelism.expert import (
     assign_to_experts,
     compute_balance_loss,
     count_expert_slots,
 )
-from diamond.compiler.parallelism.layers.expert_tiles import ExpertTiles, sort_by_expert
-from diamond.compiler.parallelism.layers.kernels import Kernel, apply_kernel
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
-from diamond.compiler.parallelism.layers.remat import EXPERT_PRODUCT
 from diamond.compiler.parallelism.layers.sharded_experts import apply_sharded_experts
 from diamond.compiler.parallelism.layers.token_shares import TokenShares
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes

@@ -12,7 +12,7 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.dsl.vocabulary.models import ResNet
 from diamond.runtime.core.models.convnet import Conv
 from diamond.runtime.core.models.layers import CHANNEL_NORMS, make_head

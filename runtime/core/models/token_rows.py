@@ -7,14 +7,15 @@ that would take a gradient of the table's size.
 """
 
 from collections.abc import Collection
-from typing import Any, NamedTuple
+from typing import Any
 
 import jax
 import jax.numpy as jnp
 from flax import nnx
 
+from diamond.compiler.kernels.cross_entropy.factored import TokenLogits
+from diamond.compiler.kernels.precision import fp32_einsum, widen_to_fp32
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
 from diamond.dsl.vocabulary.queries.groups import TOKEN_ROWS, is_token_rows
 
 # These are the names that `transformers` gives to the tables of its language models.
@@ -22,18 +23,6 @@ _TORCH_TABLES = {"embed_tokens", "embed_in", "embeddings", "word_embeddings", "w
 _TORCH_TABLES |= {"lm_head", "embed_out"}
 # These are the tables of the built-in transformer, each with its dim of tokens.
 _BUILT_IN_TABLES = {TOKEN_ROWS: ("embed", 0), f"head.{TOKEN_ROWS}": ("head.kernel", 1)}
-
-
-class TokenLogits(NamedTuple):
-    """The logits of the trained tokens, which replace those of the head.
-
-    Attributes:
-        columns: Each token's index among this device's logits, or else their number.
-        values: `[examples, tokens, len(columns)]`.
-    """
-
-    columns: jax.Array
-    values: jax.Array
 
 
 def add_token_rows(module: Any, tokens: tuple[int, ...]) -> list[Any]:

@@ -20,10 +20,15 @@ from flax import nnx
 
 from diamond.compiler.backend.compat import is_traced_for_cpu
 from diamond.compiler.backend.labels import label
+from diamond.compiler.kernels.cross_entropy.factored import (
+    FactoredLogits,
+    FrozenLogits,
+    TokenLogits,
+)
+from diamond.compiler.kernels.precision import fp32_einsum, widen_to_fp32
+from diamond.compiler.kernels.token_blocks import is_long
 from diamond.compiler.parallelism.layers.block_loop import get_loop_settings
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.precision import fp32_einsum, widen_to_fp32
-from diamond.compiler.parallelism.layers.token_blocks import is_long
 from diamond.compiler.parallelism.layers.token_shares import TokenShares
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.sequence import SequenceGroup
@@ -38,8 +43,6 @@ from diamond.runtime.core.models.boundaries import (
     project,
 )
 from diamond.runtime.core.models.factored_logits import (
-    FactoredLogits,
-    FrozenLogits,
     Logits,
     WholeLogits,
     mark_classes,
@@ -54,7 +57,6 @@ from diamond.runtime.core.models.layers import (
 )
 from diamond.runtime.core.models.segments import FoldedInput, Segments, map_activations
 from diamond.runtime.core.models.token_rows import (
-    TokenLogits,
     compute_token_logits,
     replace_embeddings,
 )

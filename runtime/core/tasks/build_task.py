@@ -19,6 +19,7 @@ from typing import Any
 import jax
 import optax
 
+from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.compiler.step.lookups import make_task_finder
@@ -40,7 +41,7 @@ from diamond.dsl.vocabulary.losses import CrossEntropy, drop_z_loss
 from diamond.dsl.vocabulary.metrics import Perplexity
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.core.models import FunctionalModule
-from diamond.runtime.core.models.factored_logits import FactoredLogits, TargetLogits
+from diamond.runtime.core.models.factored_logits import TargetLogits
 from diamond.runtime.core.models.mixture import apply_with_metrics, prepare_evaluation
 from diamond.runtime.core.models.modes import evaluating, returning
 from diamond.runtime.core.tasks.block_use import route_blocks

@@ -17,14 +17,14 @@ import jax.numpy as jnp
 import optax
 
 from diamond.compiler.backend.labels import label
+from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import Batch
 from diamond.dsl.vocabulary.losses import BinaryCrossEntropy, CrossEntropy, Huber, Loss
 from diamond.runtime.core.data.dataset import EXAMPLE_WEIGHT
 from diamond.runtime.core.models.factored_logits import (
-    FactoredLogits,
     Logits,
     TargetLogits,
     mark_classes,

@@ -17,12 +17,12 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from diamond.compiler.optimizers.muon.matrices import format_path
-from diamond.compiler.parallelism.layers.precision import (
+from diamond.compiler.kernels.precision import (
     cast_floats,
     round_to_bf16,
     widen_to_fp32,
 )
+from diamond.compiler.optimizers.muon.matrices import format_path
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import Batch, Params, Task, declare_shapes, split_aux
 from diamond.dsl.vocabulary.queries.groups import find_adapted_layer

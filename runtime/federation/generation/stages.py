@@ -16,7 +16,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from diamond.compiler.actors.stages.cut import StageFunction, StagePart
 from diamond.compiler.actors.stages.slices import SlicedFunction
 from diamond.compiler.backend.compat import use_fp32_products
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.program.measure import trace_model
 from diamond.compiler.step.task import Batch, Params
 from diamond.dsl.vocabulary.data import Chats, Text

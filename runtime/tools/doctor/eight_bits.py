@@ -11,7 +11,10 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.parallelism.layers.kernels import EightBitKernel, apply_kernel
+from diamond.compiler.kernels.quantized_matmul.linear import (
+    EightBitKernel,
+    apply_kernel,
+)
 from diamond.runtime.assembly.estimates.probes import time_probes
 from diamond.runtime.base.processes import Peers
 from diamond.runtime.tools.doctor.report import Result

@@ -23,7 +23,7 @@ import jax
 
 from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.backend.compat import make_mesh
-from diamond.compiler.parallelism.layers.kernel_trial import ATTENTION_ENV
+from diamond.compiler.kernels.trial import ATTENTION_ENV
 from diamond.dsl.diagnostics.wording import format_table
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.dsl.vocabulary.scheme import Axis

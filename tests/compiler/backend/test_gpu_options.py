@@ -6,8 +6,9 @@ from types import SimpleNamespace
 import jax
 import pytest
 
-from diamond.compiler.backend.compat import autotuning, compilation
+from diamond.compiler.backend.compat import autotuning
 from diamond.compiler.backend.compat.autotuning import FOLDER_OPTION
+from diamond.compiler.kernels import compiling
 
 LATENCY_HIDING = "xla_gpu_enable_latency_hiding_scheduler"
 
@@ -42,8 +43,8 @@ def compile_on(monkeypatch):
 
         lowered = SimpleNamespace(compile=compile)
         monkeypatch.setattr(jax, "devices", lambda: [device])
-        monkeypatch.setattr(compilation, "lower_traced", lambda *_: lowered)
-        return compilation.compile_traced(SimpleNamespace(in_avals=()), None)
+        monkeypatch.setattr(compiling, "lower_traced", lambda *_: lowered)
+        return compiling.compile_traced(SimpleNamespace(in_avals=()), None)
 
     return compile_on
 

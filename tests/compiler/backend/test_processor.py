@@ -13,8 +13,10 @@ from flax import nnx
 
 import diamond
 from diamond.compiler.actors.island import Island
-from diamond.compiler.backend import compat, fused_update, processor
-from diamond.compiler.backend.convolutions import choice, folding, winograd
+from diamond.compiler.backend import compat, processor
+from diamond.compiler.kernels import compiling
+from diamond.compiler.kernels.cpu import fused_update
+from diamond.compiler.kernels.cpu.convolutions import choice, folding, winograd
 from diamond.dsl.load import load_text
 from diamond.runtime.core.reference import ReferenceEngine
 from tests.compiler.actors.test_island import Relay
@@ -54,14 +56,14 @@ def test_only_a_step_with_all_replicas_gets_wide_vectors(monkeypatch):
     def compute_loss(model, batch):
         return (model.weight[...] * batch["x"]).mean()
 
-    monkeypatch.setattr(compat.compilation, "is_tuned_for_avx512", lambda: True)
+    monkeypatch.setattr(compiling, "is_tuned_for_avx512", lambda: True)
     scheme, _ = load_text("train { optimizer = sgd(lr = 0.1) }")
     batch = {"x": np.ones(1, "float32")}
     program = diamond.compile(scheme, Model(), compute_loss, batch=batch)
     monkeypatch.setattr(jax.stages.Lowered, "compile", record)
     program.executables.compile_step(frozenset())
     # Sites and actors compile their parts of a step like this.
-    compat.compile_on_call(jax.jit(jax.lax.rsqrt), program.mesh)(batch["x"])
+    compiling.compile_on_call(jax.jit(jax.lax.rsqrt), program.mesh)(batch["x"])
     assert widths == [512, None]
 
 
@@ -73,7 +75,7 @@ def test_an_update_does_not_copy_the_weights():
     x, *weights = [np.ones(shape, "f") for shape in ((9, 33), (33, 35), (35, 37))]
     traced = jax.jit(step, donate_argnums=0).trace(weights, x)
     mesh = compat.make_mesh((1,), ("chip",), jax.devices()[:1])
-    entry = compat.compile_traced(traced, mesh).as_text().rpartition("\nENTRY ")[2]
+    entry = compiling.compile_traced(traced, mesh).as_text().rpartition("\nENTRY ")[2]
     assert not re.search(r"f32\[35,37\]\S* copy\(", entry)
 
 
@@ -82,7 +84,7 @@ def test_an_update_does_not_copy_the_weights():
 def test_hosts_with_different_choices_keep_equal_replicas(monkeypatch, precision):
     host, relay, folding_hosts = threading.local(), Relay(2), set()
     widen = folding.widen_window
-    for module in (choice, winograd, compat.compilation, fused_update):
+    for module in (choice, winograd, compiling, fused_update):
         monkeypatch.setattr(module, "is_tuned_for_avx512", lambda: host.rank == 1)
     monkeypatch.setattr(choice, "MIN_FOLDED_PIXELS", 0)
     monkeypatch.setattr(choice, "MIN_WINOGRAD_WORK", 0)

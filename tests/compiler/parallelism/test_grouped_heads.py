@@ -8,11 +8,11 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.parallelism.layers.blockwise_attention import (
+from diamond.compiler.kernels.attention.blockwise import (
     attend_chunk,
     attend_chunk_vjp,
 )
-from diamond.compiler.parallelism.layers.online_softmax import QueryResiduals
+from diamond.compiler.kernels.attention.online_softmax import QueryResiduals
 from diamond.dsl.legality.rules import check_legality
 from diamond.dsl.vocabulary import Pipeline, Sequence, Tensor, Zero
 from diamond.runtime.core.models.attention import causal_attention

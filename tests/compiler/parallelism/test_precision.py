@@ -13,8 +13,8 @@ from flax import nnx
 from jax.sharding import PartitionSpec
 
 from diamond.compiler.backend.compat import make_abstract_mesh
+from diamond.compiler.kernels.precision import fp32_einsum, move_as_bits
 from diamond.compiler.parallelism.layers.group import DeviceGroup
-from diamond.compiler.parallelism.layers.precision import fp32_einsum, move_as_bits
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.estimation.estimates import add_flops
 from diamond.compiler.program.program import Program

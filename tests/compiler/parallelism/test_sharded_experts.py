@@ -30,7 +30,7 @@ def apply_by_definition(kernels, tokens, weights, choices):
 
 @pytest.mark.parametrize("has_primaries", [False, True])
 def test_outputs_and_gradients_under_any_load(has_primaries, monkeypatch):
-    path = "diamond.compiler.parallelism.layers.expert_tiles.is_traced_for_cpu"
+    path = "diamond.compiler.kernels.grouped_matmul.tiles.is_traced_for_cpu"
     monkeypatch.setattr(path, lambda: not has_primaries)
     rng = np.random.default_rng(0)
     shapes = (2, WIDTH, WIDTH), (TOKENS, WIDTH), (TOKENS, 2), (TOKENS, WIDTH)

@@ -21,7 +21,7 @@ from diamond.compiler.actors.island import Island
 from diamond.compiler.actors.stages.cut import cut_model
 from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.backend import compat
-from diamond.compiler.parallelism.layers import fused_attention as fused
+from diamond.compiler.kernels.attention import table as fused
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.program import build
 from diamond.compiler.program.attention import describe_slow_attention, list_attention

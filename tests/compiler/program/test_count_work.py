@@ -6,8 +6,8 @@ import jax
 import jax.numpy as jnp
 import pytest
 
+from diamond.compiler.kernels.attention.blockwise import blockwise_attention
 from diamond.compiler.parallelism.layers.block_loop import make_feed
-from diamond.compiler.parallelism.layers.blockwise_attention import blockwise_attention
 from diamond.compiler.plan import Work
 from diamond.compiler.plan.text import format_plan
 from diamond.compiler.program.estimation.count_work import count_work

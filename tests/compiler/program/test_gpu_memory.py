@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import pytest
 
 from diamond.compiler.backend.compat import count_scan_operands, make_abstract_mesh
-from diamond.compiler.parallelism.layers.expert_tiles import sort_by_expert
+from diamond.compiler.kernels.grouped_matmul.tiles import sort_by_expert
 from diamond.compiler.program.estimation.dataflow import build_graph
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.compiler.program.estimation.liveness import (

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.backend.compat import dce_jaxpr
+from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
 from diamond.compiler.passes.count_memory import count_bytes
 from diamond.compiler.plan import TEMPORARIES
 from diamond.compiler.program.estimation.count_work import count_work
@@ -17,7 +18,6 @@ from diamond.compiler.program.estimation.estimates import (
 )
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
-from diamond.runtime.core.models.factored_logits import FactoredLogits
 
 PIPELINE = "mesh { stage = 2 }; parallelism { pipeline over stage }"
 

@@ -9,7 +9,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from diamond.compiler.parallelism.layers.packing import Packing
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.dsl.load import load_text
 from diamond.runtime.base.weights.safetensors import read_index, read_tensors
 from diamond.runtime.extensions.external_models.graphs.graph import TensorSpec

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.compiler.parallelism.layers.packing import Packing
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.dsl.load import load_text
 from diamond.runtime.base.weights.safetensors import read_metadata, read_tensors
 from diamond.runtime.core.checkpoints import CheckpointReader

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS, Packing
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.weights.safetensors import read_tensors

@@ -12,7 +12,7 @@ from typing import Any
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import Metrics, split_aux
 

@@ -13,8 +13,8 @@ import jax
 import numpy as np
 from numpy.typing import NDArray
 
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.compiler.parallelism.ensemble import locate_model
-from diamond.compiler.parallelism.layers.packing import Packing
 from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.plan import MeshAxis
 from diamond.compiler.step.eval_params import EvalSource, find_eval_sources

@@ -13,16 +13,16 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
+from diamond.compiler.kernels.quantized_matmul.linear import (
+    EightBitKernel,
+    Kernel,
+    StoredKernel,
+)
 from diamond.compiler.parallelism.layers.block_kinds import KindFunction, share_traces
 from diamond.compiler.parallelism.layers.block_loop import (
     configure_loop,
     get_loop_settings,
     mark_block,
-)
-from diamond.compiler.parallelism.layers.kernels import (
-    EightBitKernel,
-    Kernel,
-    StoredKernel,
 )
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.runtime.core.models.adapters import WeightAdapter

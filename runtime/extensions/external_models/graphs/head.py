@@ -1,7 +1,7 @@
 """Splits a language model's graph before the product that computes its logits.
 
 A loss can then compute the logits for a block of tokens at a time, as
-`models/factored_logits.py` describes. Some families multiply their logits by a number,
+`kernels/cross_entropy/` describes. Some families multiply their logits by a number,
 as Granite does, or limit them with `tanh`, as Gemma does. A head with anything else,
 such as a bias, is not split.
 """

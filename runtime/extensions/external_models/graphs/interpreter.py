@@ -18,8 +18,12 @@ from typing import Any, NamedTuple
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.parallelism.layers.kernels import EightBitKernel, Kernel, widen
-from diamond.compiler.parallelism.layers.packing import Packed
+from diamond.compiler.kernels.quantized_matmul.linear import (
+    EightBitKernel,
+    Kernel,
+    widen,
+)
+from diamond.compiler.kernels.quantized_matmul.packing import Packed
 from diamond.compiler.step.model_variables import is_float
 from diamond.compiler.step.task import gather_batch
 from diamond.runtime.core.models.example_keys import make_shared_key

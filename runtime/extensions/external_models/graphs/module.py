@@ -11,11 +11,13 @@ import jax
 import jax.numpy as jnp
 from flax import nnx
 
-from diamond.compiler.parallelism.layers.kernels import widen
-from diamond.compiler.parallelism.layers.online_softmax import apply_cap
-from diamond.compiler.parallelism.layers.precision import fp32_einsum
-from diamond.compiler.parallelism.layers.token_blocks import is_long
-from diamond.runtime.core.models.factored_logits import FactoredLogits, Factors, Logits
+from diamond.compiler.kernels.attention.online_softmax import apply_cap
+from diamond.compiler.kernels.cross_entropy.blockwise import Factors
+from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
+from diamond.compiler.kernels.precision import fp32_einsum
+from diamond.compiler.kernels.quantized_matmul.linear import widen
+from diamond.compiler.kernels.token_blocks import is_long
+from diamond.runtime.core.models.factored_logits import Logits
 from diamond.runtime.core.models.layers import read_kernel
 from diamond.runtime.core.models.sharded_layers import PoolsVariables
 from diamond.runtime.core.models.token_rows import compute_token_logits

@@ -26,7 +26,7 @@ from typing import Any
 import jax
 from threadpoolctl import threadpool_limits  # type: ignore[import-untyped]
 
-from diamond.compiler.parallelism.layers.token_blocks import is_long
+from diamond.compiler.kernels.token_blocks import is_long
 from diamond.dsl.check.pretrained_files import advise_download, find_missing_weights
 from diamond.dsl.diagnostics.wording import format_bytes
 from diamond.dsl.legality.finding import format_names

@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from diamond.compiler.parallelism.layers.packing import Packing
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.dsl.vocabulary.external_models.hugging_face import CONFIG
 from diamond.dsl.vocabulary.external_models.imported import KEPT_FOLDER, get_folder
 from diamond.dsl.vocabulary.models import Transformer

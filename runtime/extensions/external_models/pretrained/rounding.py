@@ -16,7 +16,7 @@ import numpy as np
 from flax.nnx.traversals import flatten_mapping
 from numpy.typing import NDArray
 
-from diamond.compiler.parallelism.layers.packing import FORMATS, Packing
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS, Packing
 from diamond.compiler.step.task import Params, Task
 from diamond.runtime.base.system.notes import NoteFn, as_warning
 from diamond.runtime.base.weights.lazy import LazyTensor, release_pages

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 import diamond
-from diamond.compiler.parallelism.layers.packing import Packing, quantize
+from diamond.compiler.kernels.quantized_matmul.packing import Packing, quantize
 from diamond.runtime.base.weights.downloads import read_weights
 from diamond.runtime.base.weights.quantize import pack_lazily
 from diamond.runtime.base.weights.safetensors import read_tensors, write_tensors

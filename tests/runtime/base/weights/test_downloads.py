@@ -12,7 +12,7 @@ import pytest
 from flax.nnx.traversals import flatten_mapping
 
 import diamond
-from diamond.compiler.parallelism.layers.packing import Packing
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.dsl.vocabulary.external_models.hugging_face import parse_settings
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.base.weights.downloads import read_weights

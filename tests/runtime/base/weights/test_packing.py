@@ -7,8 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.parallelism.layers.kernels import apply_kernel
-from diamond.compiler.parallelism.layers.packing import FORMATS, Packed, Packing
+from diamond.compiler.kernels.quantized_matmul.linear import apply_kernel
+from diamond.compiler.kernels.quantized_matmul.packing import FORMATS, Packed, Packing
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
 from diamond.runtime.base.weights import chunks, compiled_nf4, quantize
 from diamond.runtime.base.weights.lazy import (

@@ -9,8 +9,8 @@ import pytest
 from flax import nnx
 
 import diamond
+from diamond.compiler.kernels.attention import whole
 from diamond.compiler.program.estimation.model_flops import count_model_flops
-from diamond.runtime.core.models import attention
 from tests.compiler.step.test_partitioned_strategies import train
 from tests.helpers.lengths import blocks_of
 from tests.helpers.modules import VOCAB, WIDTH, Attention
@@ -68,7 +68,7 @@ def test_blocks_of_queries_skip_scores_and_change_nothing(
         def compute_loss(arrays, batch):
             return jnp.sin(diamond.causal_attention(*arrays, ids, window)).sum()
 
-        monkeypatch.setattr(attention, "count_query_blocks", lambda *_: num_blocks)
+        monkeypatch.setattr(whole, "count_query_blocks", lambda *_: num_blocks)
         flops = count_model_flops(compute_loss, arrays, {}, [True] * 3)
         return flops, jax.jit(jax.value_and_grad(compute_loss))(arrays, {})
 
@@ -81,6 +81,6 @@ def test_blocks_of_queries_skip_scores_and_change_nothing(
 
 def test_only_large_attention_on_a_cpu_is_cut(monkeypatch):
     sizes = [(64, 2**20), (128, 2**15), (128, 2**17), (512, 2**17)]
-    assert [attention.count_query_blocks(*each) for each in sizes] == [1, 1, 2, 4]
-    monkeypatch.setattr(attention, "is_traced_for_cpu", lambda: False)
-    assert attention.count_query_blocks(*sizes[-1]) == 1
+    assert [whole.count_query_blocks(*each) for each in sizes] == [1, 1, 2, 4]
+    monkeypatch.setattr(whole, "is_traced_for_cpu", lambda: False)
+    assert whole.count_query_blocks(*sizes[-1]) == 1

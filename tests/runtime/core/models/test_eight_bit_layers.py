@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 
 import diamond
 from diamond.compiler.backend.compat import iter_equations
-from diamond.compiler.parallelism.layers.precision import is_eight_bit
+from diamond.compiler.kernels.precision import is_eight_bit
 from diamond.compiler.program.estimation.model_flops import (
     count_model_flops,
     count_product_flops,

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
-from diamond.compiler.parallelism.layers import precision
+from diamond.compiler.kernels import precision
 
 
 def compute_loss(x, kernel, dims):

@@ -9,7 +9,8 @@ import numpy as np
 import optax
 import pytest
 
-from diamond.compiler.parallelism.layers.token_blocks import MAX_BLOCK_TOKENS
+from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
+from diamond.compiler.kernels.token_blocks import MAX_BLOCK_TOKENS
 from diamond.compiler.program.build import build_program
 from diamond.compiler.program.estimation.estimates import (
     add_activation_memory,
@@ -25,7 +26,6 @@ from diamond.dsl.vocabulary import (
     Transformer,
     Zero,
 )
-from diamond.runtime.core.models.factored_logits import FactoredLogits
 from diamond.runtime.core.tasks.losses import cross_entropy, make_example_losses
 from diamond.runtime.core.tasks.task import make_task
 from tests.helpers.experts import EXPERT

@@ -9,12 +9,12 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.compiler.backend import fused_update
 from diamond.compiler.backend.compat import (
     get_compiler_options,
     limit_optimization,
     make_mesh,
 )
+from diamond.compiler.kernels.cpu import fused_update
 from diamond.compiler.program.step_loop import StepLoop
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.core.data import DataError

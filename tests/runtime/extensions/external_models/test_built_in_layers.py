@@ -10,13 +10,13 @@ import pytest
 from flax import nnx
 
 from diamond.compiler.backend.compat import iter_equations
-from diamond.compiler.parallelism.layers import token_blocks
-from diamond.compiler.parallelism.layers.precision import round_to_bf16
-from diamond.compiler.parallelism.layers.remat import BLOCK_INPUT
+from diamond.compiler.kernels import token_blocks
+from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
+from diamond.compiler.kernels.precision import round_to_bf16
+from diamond.compiler.kernels.remat_names import BLOCK_INPUT
 from diamond.dsl.vocabulary import Lora, Train
 from diamond.runtime.core.models.adapters import add_adapters
 from diamond.runtime.core.models.example_keys import make_example_keys
-from diamond.runtime.core.models.factored_logits import FactoredLogits
 from diamond.runtime.core.models.mixture import apply_with_metrics
 from diamond.runtime.core.tasks.losses import cross_entropy
 from diamond.runtime.core.tasks.objective import make_objective

@@ -12,7 +12,7 @@ import pytest
 from flax.nnx.traversals import flatten_mapping
 
 import diamond
-from diamond.compiler.parallelism.layers.packing import Packing
+from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.dsl.check.pretrained_files import check_pretrained_files
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Policy

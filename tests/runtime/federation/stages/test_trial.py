@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from diamond.compiler.actors.stages import kept_inputs
-from diamond.compiler.backend.compat import compilation
+from diamond.compiler.kernels import compiling
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.actors.stages.job import StageJob
@@ -57,7 +57,7 @@ def limit_pinning(monkeypatch, num_microbatches):
 def test_training_uses_what_was_compiled_from_shapes(tried, monkeypatch):
     job, program = tried
     assert len(program._forward._programs) == len(program._backward._programs) == 1
-    monkeypatch.setattr(compilation, "compile_traced", lambda *_: pytest.fail("again"))
+    monkeypatch.setattr(compiling, "compile_traced", lambda *_: pytest.fail("again"))
     state = program.island.program.init(jax.random.key(0))
     program.warm_up(state, job.read_shard(0))
 

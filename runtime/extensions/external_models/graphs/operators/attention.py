@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from diamond.compiler.backend.compat.forward_mode import add_forward_mode
-from diamond.compiler.parallelism.layers.fused_attention import attend_with_extras
+from diamond.compiler.kernels.attention.table import attend_with_extras
 from diamond.runtime.core.models.attention import causal_attention
 from diamond.runtime.extensions.external_models.graphs.operators.table import row
 

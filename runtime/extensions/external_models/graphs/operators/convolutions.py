@@ -2,7 +2,7 @@
 
 PyTorch puts the channels first. Each convolution here moves them last and back again,
 and XLA cancels those moves between consecutive layers. On a CPU,
-`compiler/backend/convolutions/` then chooses the algorithm.
+`compiler/kernels/cpu/convolutions/` then chooses the algorithm.
 """
 
 from functools import partial
@@ -11,9 +11,9 @@ import jax
 import jax.numpy as jnp
 from jax import Array, lax
 
-from diamond.compiler.backend.convolutions import depthwise
-from diamond.compiler.backend.convolutions.patches import Window
-from diamond.compiler.parallelism.layers.precision import widen_to_fp32
+from diamond.compiler.kernels.cpu.convolutions import depthwise
+from diamond.compiler.kernels.cpu.convolutions.patches import Window
+from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.runtime.extensions.external_models.graphs.operators.draws import Sizes
 from diamond.runtime.extensions.external_models.graphs.operators.pools import (
     expand_settings,

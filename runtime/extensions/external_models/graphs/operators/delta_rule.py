@@ -28,7 +28,7 @@ import jax.numpy as jnp
 from jax import Array, lax
 
 from diamond.compiler.backend.compat.forward_mode import add_forward_mode
-from diamond.compiler.parallelism.layers.token_blocks import make_zero_after
+from diamond.compiler.kernels.token_blocks import make_zero_after
 from diamond.runtime.extensions.external_models.graphs.operators.table import row
 
 CHUNK = 64

@@ -8,8 +8,8 @@ a linear layer of all experts, however many there are, and drops no token.
 import jax.numpy as jnp
 from jax import Array
 
-from diamond.compiler.parallelism.layers.expert_tiles import sort_by_expert
-from diamond.compiler.parallelism.layers.kernels import Kernel
+from diamond.compiler.kernels.grouped_matmul.tiles import sort_by_expert
+from diamond.compiler.kernels.quantized_matmul.linear import Kernel
 from diamond.runtime.extensions.external_models.graphs.operators.table import row
 
 

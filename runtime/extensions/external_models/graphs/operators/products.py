@@ -10,7 +10,7 @@ from typing import Any
 import jax.numpy as jnp
 from jax import Array, lax, nn, ops
 
-from diamond.compiler.parallelism.layers.kernels import Kernel, apply_kernel
+from diamond.compiler.kernels.quantized_matmul.linear import Kernel, apply_kernel
 from diamond.runtime.extensions.external_models.graphs.operators.draws import (
     Draw,
     drop_out,

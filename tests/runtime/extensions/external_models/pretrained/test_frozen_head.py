@@ -7,7 +7,7 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.runtime.core.models.factored_logits import FrozenLogits
+from diamond.compiler.kernels.cross_entropy.factored import FrozenLogits
 from diamond.runtime.core.models.transformer import TransformerModule
 from diamond.runtime.core.tasks.losses import make_example_losses
 from diamond.runtime.core.tasks.objective import make_objective

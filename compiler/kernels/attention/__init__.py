@@ -1,0 +1,1 @@
+"""Causal attention on one device. `whole.py` defines it."""

@@ -1,0 +1,1 @@
+"""What only makes steps faster on CPUs."""

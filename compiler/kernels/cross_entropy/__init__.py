@@ -1,0 +1,1 @@
+"""The product of a model's head, together with the loss of its logits."""
