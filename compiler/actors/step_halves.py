@@ -31,13 +31,13 @@ from diamond.compiler.actors.split_jaxpr import (
 from diamond.compiler.actors.subprogram_turns import SubprogramTurns, locate_layers
 from diamond.compiler.backend.compat import dce_jaxpr, promise_manual_devices
 from diamond.compiler.exchange.contract import Tree
-from diamond.compiler.kernels.attention.table import declare_derivatives
+from diamond.compiler.kernels.attention.case import declare_derivatives
 from diamond.compiler.kernels.compiling import compile_on_call
 from diamond.compiler.parallelism.padding import find_padded_shape
 from diamond.compiler.passes.count_memory import list_gradient_tensors
 from diamond.compiler.plan import Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.program.attention import warn_of_slow_attention
+from diamond.compiler.program.kernel_choices import warn_of_slow_kernel
 from diamond.compiler.step.accumulation import GradientResult
 from diamond.compiler.step.context import make_context
 from diamond.compiler.step.lower import Lowering, make_partitioned_gradient
@@ -272,7 +272,7 @@ class StepHalves:
         with promise_manual_devices(kind), derivatives:
             closed_jaxpr, out_shapes = make_jaxpr(*shard_shapes)
         if device and device.platform != "cpu":
-            warn_of_slow_attention(closed_jaxpr.jaxpr)
+            warn_of_slow_kernel(closed_jaxpr.jaxpr)
         closed_jaxpr = inline_calls(closed_jaxpr, axis_env, bool(layers))
         # Remove dead code, or unused collectives would still be sent.
         used_outputs = [True] * len(closed_jaxpr.jaxpr.outvars)

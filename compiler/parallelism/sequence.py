@@ -48,15 +48,20 @@ import jax.numpy as jnp
 import numpy as np
 from numpy.typing import NDArray
 
-from diamond.compiler.kernels.attention.table import (
-    AttentionChoice,
-    make_case,
-    record_choice,
-)
+from diamond.compiler.kernels.attention.case import make_case
+from diamond.compiler.kernels.attention.table import ATTENTION
+from diamond.compiler.kernels.choice import Choice, record_choice
+from diamond.compiler.kernels.operation import Implementation
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.head_shares import HeadShares
 from diamond.compiler.parallelism.layers.ring_attention import ring_attention
 
+_RING = Implementation(
+    name="ring",
+    description="in blocks around a ring",
+    function=ring_attention,
+    is_slow=True,
+)
 _RING_ADVICE = "a ring has no fused kernel: set `method = all_to_all` to get one"
 AttentionFn = Callable[[jax.Array, jax.Array, jax.Array, jax.Array | None], jax.Array]
 
@@ -124,8 +129,8 @@ class SequenceGroup(DeviceGroup):
             The attention output, with the same shape as `q`.
         """
         if self.method == "ring":
-            case = make_case(q, k, document_ids, None)
-            with record_choice(AttentionChoice("ring", _RING_ADVICE, case)):
+            case = make_case(q, k, v, document_ids, None)
+            with record_choice(Choice(ATTENTION, _RING, case, _RING_ADVICE)):
                 return ring_attention(q, k, v, self, document_ids)
         heads = HeadShares(self, q.shape[2], k.shape[2])
         q = heads.pad_queries(q)

@@ -13,14 +13,11 @@ import jax
 from jax.sharding import Mesh
 
 from diamond.compiler.backend.compat import make_mesh, use_fp32_products
-from diamond.compiler.kernels.attention.table import (
-    agree_on_kernels,
-    needs_agreement,
-)
+from diamond.compiler.kernels.choice import agree_on_kernels, needs_agreement
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.plan import Plan
-from diamond.compiler.program.attention import list_attention
 from diamond.compiler.program.executables import Executables
+from diamond.compiler.program.kernel_choices import list_kernels
 from diamond.compiler.program.overlap_plan import can_overlap, split_devices
 from diamond.compiler.program.overlapped import OverlappedExecutables
 from diamond.compiler.program.placements import can_stack_blocks, choose_executables
@@ -91,7 +88,7 @@ def build_program(
     with use_fp32_products(platform, scheme.train.precision):
         if needs_agreement(mesh):
             device = mesh.abstract_mesh.abstract_device
-            agree_on_kernels(list_attention(plan, task, batch_shapes, device), mesh)
+            agree_on_kernels(list_kernels(plan, task, batch_shapes, device), mesh)
         executables: Executables
         if twins:
             executables = OverlappedExecutables(

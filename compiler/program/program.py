@@ -39,7 +39,6 @@ from diamond.compiler.plan.plan import (
     list_step_variants,
 )
 from diamond.compiler.plan.text import format_plan
-from diamond.compiler.program.attention import describe_attention, list_attention
 from diamond.compiler.program.batches import check_batch, put_batch
 from diamond.compiler.program.buffer_views import assemble_local_shards
 from diamond.compiler.program.certificate.certify import Certificate, certify
@@ -52,6 +51,7 @@ from diamond.compiler.program.explanation.explain import explain
 from diamond.compiler.program.explanation.explain_clients import describe_clients
 from diamond.compiler.program.explanation.explain_runs import describe_times
 from diamond.compiler.program.footprints import HeldOut
+from diamond.compiler.program.kernel_choices import describe_kernels, list_kernels
 from diamond.compiler.program.listing.listing import format_listing
 from diamond.compiler.program.peak_memory import describe_peaks
 from diamond.compiler.program.pictures.draw import format_for_notebook
@@ -470,7 +470,7 @@ class Program:
         plan, peaks = estimate_step(
             self.plan, self.task, shapes, held_out, is_on_cpu=is_on_cpu, device=device
         )
-        choices = [] if is_on_cpu else list_attention(plan, self.task, shapes, device)
+        choices = [] if is_on_cpu else list_kernels(plan, self.task, shapes, device)
         text = explain(plan, find_transport(self.scheme) if is_on_cpu else "native")
         text += f"\n\n{describe_peaks(peaks, 'estimated')}"
         machine = look_up_slowest(self.scheme)
@@ -481,7 +481,7 @@ class Program:
             text += f"\n\n{folding}"
         clients = describe_clients(self.plan, self.task)
         return "\n\n".join(
-            filter(None, [text, describe_attention(choices), *times, updates, clients])
+            filter(None, [text, describe_kernels(choices), *times, updates, clients])
         )
 
     @_in_own_precision

@@ -26,6 +26,9 @@ VARIABLES = {
     "DIAMONDC_PROGRAM_CACHE_GIB": "Limits the [cache of compiled "
     "programs](caches.md); by default 1. With 0, nothing is stored or deleted.",
     "DIAMOND_ATTENTION": "`blockwise` turns the fused kernels of attention off.",
+    "DIAMOND_LOSS": "`one_pass` selects [another kernel](kernels.md) for the loss.",
+    "DIAMOND_EXPERTS": "`ragged` does so for the products of a mixture.",
+    "DIAMOND_PRODUCTS": "`by_tensor` does so for `products = fp8`.",
     "XDG_CACHE_HOME": "Holds the [caches](caches.md), in `diamondc/`; by default "
     "`~/.cache`.",
     "NO_COLOR": "If set, output has no colours.",

@@ -16,8 +16,8 @@ import pytest
 from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.plan import MeshAxis, Message
 from diamond.compiler.plan.transports import estimate_message_seconds
-from diamond.compiler.program.attention import list_attention
 from diamond.compiler.program.estimation.estimates import describe_device
+from diamond.compiler.program.kernel_choices import list_kernels
 from diamond.dsl.load import load_text
 from diamond.runtime.assembly.estimates.calibration import find_machine
 from diamond.runtime.base.console.progress import NoProgress
@@ -173,10 +173,10 @@ def test_the_checks_of_attention_would_get_an_accelerator_s_kernel(name):
     scheme, _ = load_text(training.write_scheme(training.CASES[name], 2, 2))
     session = training.open_case(name, scheme, 2, ALONE)
     for device, kernel in {"h100": "cudnn", "v5e": "splash"}.items():
-        [choice] = list_attention(
+        choice, *_ = list_kernels(
             session.plan, session.task, session.step_shapes, describe_device(device)
         )
-        assert choice.method == kernel
+        assert choice.implementation.name == kernel
         assert choice.case.has_documents == (name == "documents")
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import diamond
+from diamond.compiler.kernels.tables import OPERATIONS
 from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.vocabulary import FAMILIES
 from diamond.dsl.vocabulary.base.arguments import list_fields
@@ -92,6 +93,7 @@ def test_the_variables_are_those_of_the_source() -> None:
     # With these, the launcher tells its own children where to find it and each other.
     named -= {f"DIAMOND_COORDINATOR_{x}" for x in ("SOCKET", "HEARTBEAT", "PEERS")}
     named.remove("DIAMOND_SERVE_PID")  # `serve --site` does likewise.
+    named |= {operation.variable for operation in OPERATIONS}
     assert {name for name in named if "DIAMOND" in name} <= set(VARIABLES) <= named
 
 

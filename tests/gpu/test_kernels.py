@@ -17,17 +17,25 @@ import pytest
 from diamond.compiler.kernels.attention.blockwise import blockwise_attention
 from diamond.compiler.kernels.attention.cudnn import cudnn_attention
 from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
-from diamond.compiler.kernels.grouped_matmul.tiles import sort_by_expert
+from diamond.compiler.kernels.cross_entropy.table import LOSS
+from diamond.compiler.kernels.grouped_matmul.table import EXPERTS
+from diamond.compiler.kernels.quantized_matmul import linear
 from diamond.compiler.kernels.quantized_matmul.linear import (
     EightBitKernel,
     apply_kernel,
 )
 from diamond.compiler.kernels.quantized_matmul.packing import Packed, Packing
+from diamond.compiler.kernels.quantized_matmul.table import PRODUCTS
 from tests.helpers.kernels import stand_in_for_cudnn
 
 
 def real(*values, id):
     return pytest.param(*values, id=id, marks=pytest.mark.gpu)
+
+
+def each_row(operation):
+    rows = [pytest.param(row, id=row.name) for row in operation.implementations]
+    return pytest.mark.parametrize("row", rows)
 
 
 def draw(*shapes):
@@ -108,7 +116,8 @@ def test_attention(compare, method, shape, kv_heads, document_tokens, window):
         compare("attention", kernel, plain, draw(shape, kv_shape, kv_shape), ids)
 
 
-@pytest.mark.fast_cases("gpt2")
+@pytest.mark.fast_cases("gpt2-one_pass", "gpt2-blockwise")
+@each_row(LOSS)
 @pytest.mark.parametrize(
     ("shape", "vocabulary"),
     [
@@ -116,23 +125,29 @@ def test_attention(compare, method, shape, kv_heads, document_tokens, window):
         pytest.param((3, 1031, 23), 301, id="odd"),
     ],
 )
-def test_loss(compare, shape, vocabulary):
+def test_loss(compare, row, shape, vocabulary):
     x, table = draw(shape, (vocabulary, shape[2]))
     table = (table * shape[2] ** -0.5).astype(table.dtype)
     targets = np.random.default_rng(0).integers(0, vocabulary, shape[:2], np.int32)
+    weights = np.random.default_rng(1).random(shape[:2], np.float32)
 
-    def kernel(x, table, targets):
-        sums = FactoredLogits(x, table, vocab_dim=0).reduce(targets)
-        return sums.lse - sums.target
+    def score(logits, batch):
+        sums = logits.reduce(batch["y"])
+        return (batch["w"] * (sums.lse - sums.target)).sum()
 
-    def plain(x, table, targets):
+    def kernel(x, table, batch):
+        return row.function(FactoredLogits(x, table, vocab_dim=0), score, batch)
+
+    def plain(x, table, batch):
         log_probs = jax.nn.log_softmax(x @ table.T)
-        return -jnp.take_along_axis(log_probs, targets[..., None], 2)[..., 0]
+        losses = -jnp.take_along_axis(log_probs, batch["y"][..., None], 2)[..., 0]
+        return (batch["w"] * losses).sum()
 
-    compare("loss", kernel, plain, [x, table], targets)
+    compare("loss", kernel, plain, [x, table], {"y": targets, "w": weights})
 
 
-@pytest.mark.fast_cases("qwen")
+@pytest.mark.fast_cases("qwen-ragged", "qwen-tiles")
+@each_row(EXPERTS)
 @pytest.mark.parametrize(
     ("tokens", "top_k", "shape"),
     [
@@ -140,13 +155,13 @@ def test_loss(compare, shape, vocabulary):
         pytest.param(333, 2, (5, 37, 43), id="odd"),
     ],
 )
-def test_experts(compare, tokens, top_k, shape):
+def test_experts(compare, row, tokens, top_k, shape):
     # The router is so uneven that some experts need several tiles, and the last none.
     scores = np.random.default_rng(0).gumbel(size=(tokens, shape[0] - 1))
     choices = np.argsort(scores + np.linspace(0, 3, shape[0] - 1))[:, -top_k:]
 
     def kernel(x, kernels, choices):
-        tiles = sort_by_expert(choices, len(kernels))
+        tiles = row.function(choices, len(kernels))
         return tiles.combine(tiles.multiply(tiles.dispatch(x), kernels))
 
     def plain(x, kernels, choices):
@@ -160,12 +175,20 @@ def test_experts(compare, tokens, top_k, shape):
 
 
 @pytest.mark.fast_cases("llama-int8")
-@pytest.mark.parametrize("name", ["int8", "fp8"])
+@pytest.mark.parametrize(
+    ("name", "setting"),
+    [("int8", "by_row"), ("fp8", "by_row"), ("fp8", "by_tensor")],
+    ids=["int8", "fp8", "fp8 by tensor"],
+)
 @pytest.mark.parametrize(
     "sizes",
     [real((1024, 4096, 14336), id="llama"), pytest.param((333, 75, 131), id="odd")],
 )
-def test_a_product_in_eight_bits(compare, name, sizes):
+def test_a_product_in_eight_bits(compare, name, setting, sizes, monkeypatch):
+    monkeypatch.setattr(
+        linear, "multiply_in_eight_bits", PRODUCTS.settings[setting].function
+    )
+
     def kernel(x, weights):
         return apply_kernel(jnp.matmul, x, EightBitKernel(weights, name))
 

@@ -15,8 +15,8 @@ import jax.numpy as jnp
 from jax._src.cudnn import fused_attention_stablehlo as primitives
 
 from diamond.compiler.backend.compat import get_manual_device_kind
-from diamond.compiler.kernels.attention import cudnn as cudnn_attention
-from diamond.compiler.kernels.attention import table as fused_attention
+from diamond.compiler.kernels import choice
+from diamond.compiler.kernels.attention import cudnn
 
 H100 = "NVIDIA H100"
 
@@ -85,21 +85,21 @@ def stand_in_for_cudnn(*, counts_calls: bool = False) -> Iterator[list[None]]:
 
     names = "_dot_product_attention_fwd_p", "_dot_product_attention_bwd_p"
     stand_ins = dict.fromkeys(names, SimpleNamespace(bind=bind))
-    cudnn_attention._run_cudnn.clear_cache()
+    cudnn._run_cudnn.clear_cache()
     try:
         with mock.patch.multiple(primitives, **stand_ins):
             yield calls
     finally:
-        cudnn_attention._run_cudnn.clear_cache()
+        cudnn._run_cudnn.clear_cache()
 
 
 @contextlib.contextmanager
 def pretend_h100() -> Iterator[None]:
-    """Gives the steps that are traced here the attention of an H100, on the CPU."""
+    """Gives the steps that are traced here the kernels of an H100, on the CPU."""
     with (
         stand_in_for_cudnn(),
         mock.patch.multiple(
-            fused_attention,
+            choice,
             get_manual_device_kind=lambda: get_manual_device_kind() and H100,
             is_traced_for_cpu=lambda: False,
         ),

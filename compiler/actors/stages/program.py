@@ -54,8 +54,8 @@ from diamond.compiler.plan.plan import (
     find_due_exchanges,
     list_step_variants,
 )
-from diamond.compiler.program.attention import warn_of_slow_attention
 from diamond.compiler.program.footprints import count_shard_bytes
+from diamond.compiler.program.kernel_choices import warn_of_slow_kernel
 from diamond.compiler.step.member_step import select_exchanges
 from diamond.compiler.step.state import State, StateArrays
 from diamond.compiler.step.task import (
@@ -349,7 +349,7 @@ class StageProgram:
         arguments = sums, *where, inputs, kept, answer
         if self.island.program.executables.platform != "cpu":
             traced = jax.jit(self.passes.backward).trace(*arguments)
-            warn_of_slow_attention(traced.jaxpr.jaxpr)
+            warn_of_slow_kernel(traced.jaxpr.jaxpr)
         jax.block_until_ready(self.backward(*arguments))
 
     def trace_collectives(

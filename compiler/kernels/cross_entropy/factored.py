@@ -17,9 +17,10 @@ from diamond.compiler.kernels.attention.online_softmax import (
 )
 from diamond.compiler.kernels.cross_entropy.blockwise import (
     Factors,
-    LogitSums,
+    HeadBlocks,
     reduce_blocks,
 )
+from diamond.compiler.kernels.cross_entropy.sums import LogitSums
 from diamond.compiler.kernels.token_blocks import (
     choose_block_size,
     pad_to_blocks,
@@ -75,23 +76,26 @@ class FactoredLogits:
         """The shape of the product."""
         return (*self.features.shape[:2], self.kernel.shape[self.vocab_dim])
 
-    def reduce(self, targets: jax.Array) -> LogitSums:
-        """Reduces each token's logits, given its class in `[examples, tokens]`."""
-        num_tokens = targets.shape[1]
-        size = choose_block_size(num_tokens)
-        classes = pad_to_blocks(targets, size, 1)
+    def cut_into_blocks(self) -> tuple[HeadBlocks, list[Factors]]:
+        """Returns the head's blocks, and all products with their features padded."""
+        size = choose_block_size(self.features.shape[1])
         products = [
             Factors(pad_to_blocks(x, size, 1), kernel)
             for x, kernel in [(self.features, self.kernel), *self.added]
         ]
-        subscripts = "ev" if self.vocab_dim else "ve"
+        return HeadBlocks(size, "ev" if self.vocab_dim else "ve", self.cap), products
+
+    def reduce(self, targets: jax.Array) -> LogitSums:
+        """Reduces each token's logits, given its class in `[examples, tokens]`."""
+        num_tokens, (head, products) = targets.shape[1], self.cut_into_blocks()
+        classes = pad_to_blocks(targets, head.size, 1)
         num_classes = self.kernel.shape[self.vocab_dim]
         is_kept = None if self.is_class is None else self.is_class[None, None]
         if self.trained is not None:
             if is_kept is None:
                 is_kept = jnp.ones((1, 1, num_classes), bool)
             is_kept = is_kept.at[..., self.trained.columns].set(False, mode="drop")
-        sums = reduce_blocks(size, subscripts, self.cap, products, classes, is_kept)
+        sums = reduce_blocks(head, products, classes, is_kept)
         sums = LogitSums(*(a[:, :num_tokens] for a in sums))
         if self.trained is None:
             return sums

@@ -1,10 +1,9 @@
 """Applies the experts of a mixture to the tokens that chose them, and drops no token.
 
-A *choice* is one token's selection of one expert. The T k choices are sorted by expert
-into rows, and each expert's rows are padded with zeros to whole *tiles* of B rows. A
-tile thus belongs to one expert, and is multiplied by that expert's kernel. However the
-router spreads the tokens, E experts need at most E (B - 1) rows of padding, so all
-shapes are known when the program is compiled.
+Each expert's rows are padded with zeros to whole *tiles* of B rows. A tile thus belongs
+to one expert, and is multiplied by that expert's kernel. However the router spreads the
+tokens, E experts need at most E (B - 1) rows of padding, so all shapes are known when
+the program is compiled.
 
 An accelerator multiplies many tiles in one batched product, which needs their kernels
 side by side. So the first tile of each expert, its *primary* tile, stands at that
@@ -12,11 +11,6 @@ expert's index, and all E of them are multiplied by the stack of kernels where i
 Only the further tiles need copies of their kernels. Larger tiles save copies and add
 padding, and B is the size at which both together cost the least. A CPU fetches a kernel
 once for several tiles, so it keeps an expert's tiles together, and makes them small.
-
-`jax.lax.ragged_dot` computes the same product, and XLA hands it to cuDNN from version
-9.22 on. The kernels' gradient gets there only on Hopper and Blackwell's GPUs for data
-centers, with cuDNN 9.24 and CUDA 13.3. Anywhere else, it is a dense product of every
-row with every expert, which no GPU can hold for a real mixture. Tiles work everywhere.
 
 Reference: Gale, Narayanan, Young, Zaharia, "MegaBlocks: efficient sparse training with
 mixture-of-experts", arXiv 2211.15841, 2022.
@@ -30,18 +24,16 @@ from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from jax.ad_checkpoint import checkpoint_name
 from jax.custom_batching import sequential_vmap
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.backend.compat import is_traced_for_cpu
+from diamond.compiler.kernels.grouped_matmul.rows import MAX_NARROW_SIDE, ExpertRows
 from diamond.compiler.kernels.grouped_matmul.slots import ExpertSlots
-from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.kernels.quantized_matmul.linear import Kernel, widen
 from diamond.compiler.kernels.quantized_matmul.packing import Packed
-from diamond.compiler.kernels.remat_names import EXPERT_PRODUCT
 from diamond.compiler.kernels.token_blocks import make_zero_after
-from diamond.compiler.plan.scopes import name_repeats_scope, name_rows_scope
+from diamond.compiler.plan.scopes import name_repeats_scope
 
 # Without primary tiles, an expert with the mean load fills at least this many tiles,
 # which keeps the padding below a quarter of the work.
@@ -55,64 +47,11 @@ _ROWS_PER_PASS = 80
 # An accelerator multiplies several tiles at once, and copies their kernels for that.
 # The copies have at most this many values, unless one kernel alone has more.
 _MAX_COPIED_VALUES = 2**27
-# A CPU does the same with kernels that are this narrow, as those of LoRA are.
-_MAX_NARROW_SIDE = 32
-# Otherwise, a CPU multiplies up to this many tiles of one expert at once.
+# A CPU does the same with narrow kernels. Otherwise, it multiplies up to this many
+# tiles of one expert at once.
 _MAX_SPAN = 6
 # `(result, span, *operands) -> result` adds the products of some tiles to a result.
 _Visit = Callable[..., Any]
-
-
-class ExpertTiles(NamedTuple):
-    """The choices of T tokens, sorted by expert into tiles of rows.
-
-    Attributes:
-        slots: The row of each choice, and the choice in each row.
-        owners: The expert of each tile, in ascending order after any primary tiles.
-            Empty tiles have the number of experts as their owner, and come last unless
-            they are primary tiles.
-        has_primaries: Whether the tiles begin with one for each expert.
-        num_choices: The most rows that are no padding.
-    """
-
-    slots: ExpertSlots
-    owners: jax.Array
-    has_primaries: bool
-    num_choices: int
-
-    def dispatch(self, tokens: jax.Array) -> jax.Array:
-        """Copies tokens into their rows: `[T, width]` -> `[rows, width]`."""
-        return self.slots.dispatch(tokens).reshape(-1, tokens.shape[1])
-
-    def multiply(
-        self, rows: jax.Array, kernels: Kernel, *, transposed: bool = False
-    ) -> jax.Array:
-        """Multiplies each row by its expert's kernel: `[rows, m]` -> `[rows, n]`.
-
-        Args:
-            rows: The inputs, in the order of `dispatch`.
-            kernels: `[E, m, n]`, or `[E, n, m]` if they are `transposed`.
-            transposed: Whether a kernel's outputs come first, as they do in PyTorch.
-        """
-        tiles = rows.reshape(len(self.owners), -1, rows.shape[1])
-        with jax.named_scope(name_rows_scope(self.num_choices, len(rows))):
-            kernels = kernels.astype(rows.dtype)
-            y = _multiply(tiles, kernels, self.owners, transposed, self.has_primaries)
-        y = y.reshape(len(rows), -1)
-        # LoRA's second product is as large as its layer's, at a fraction of the work,
-        # so `remat = products` is not told to save it.
-        is_cheap = rows.shape[1] <= _MAX_NARROW_SIDE < y.shape[1]
-        return y if is_cheap else checkpoint_name(y, EXPERT_PRODUCT)
-
-    def select(self, vectors: jax.Array) -> jax.Array:
-        """Gives each row its expert's bias or the like: `[E, n]` -> `[rows, n]`."""
-        # A vector's gradient sums over all rows of its expert, which needs fp32.
-        of_tiles = jnp.take(widen_to_fp32(vectors), self.owners, axis=0, mode="clip")
-        return jnp.repeat(of_tiles, self.slots.capacity, axis=0).astype(vectors.dtype)
-
-    def combine(self, rows: jax.Array) -> jax.Array:
-        """Adds up each token's rows: `[rows, width]` -> `[T, width]`."""
-        return self.slots.add_up(rows)
 
 
 def measure_tiles(
@@ -142,10 +81,13 @@ def measure_tiles(
     return num_choices // size + num_experts * (size > 1), size
 
 
-def sort_by_expert(
+def sort_into_tiles(
     choices: jax.Array, num_experts: int, max_choices: int | None = None
-) -> ExpertTiles:
+) -> ExpertRows:
     """Assigns a row to each choice, and keeps an expert's choices in their order.
+
+    The tiles are in ascending order of their owners, after any primary tiles. Empty
+    tiles come last, unless they are primary tiles.
 
     Args:
         choices: The experts that each token has selected, `int[T, k]`.
@@ -154,7 +96,7 @@ def sort_by_expert(
             row.
 
     Example:
-        >>> tiles = sort_by_expert(jnp.array([[1], [0], [1]]), num_experts=2)
+        >>> tiles = sort_into_tiles(jnp.array([[1], [0], [1]]), num_experts=2)
         >>> rows = tiles.dispatch(jnp.array([[1.0], [2.0], [3.0]]))
         >>> rows = tiles.multiply(rows, jnp.array([[[10.0]], [[100.0]]]))
         >>> tiles.combine(rows).ravel().tolist()
@@ -182,7 +124,13 @@ def sort_by_expert(
     slots = ExpertSlots(row_of_choice.reshape(choices.shape), choice_in_row, size)
     # The first row of a tile is empty only if the whole tile is.
     owners = experts.at[choice_in_row[::size]].get(mode="fill", fill_value=num_experts)
-    return ExpertTiles(slots, owners, has_primaries, count)
+
+    def multiply(rows: jax.Array, kernels: Kernel, transposed: bool) -> jax.Array:
+        tiles = rows.reshape(num_tiles, size, -1)
+        y = _multiply(tiles, kernels, owners, transposed, has_primaries)
+        return y.reshape(len(rows), -1)
+
+    return ExpertRows(slots, owners, count, multiply)
 
 
 def _place_behind_primaries(
@@ -285,7 +233,7 @@ def _choose_loop(
 ) -> Callable[..., Any]:
     """Returns `(result, owners, *operands) -> result`, which visits all used tiles."""
     num_experts, *sides = kernels.shape
-    is_wide = min(sides) > _MAX_NARROW_SIDE
+    is_wide = min(sides) > MAX_NARROW_SIDE
     if is_wide and is_traced_for_cpu() and not has_primaries:
         # Under `vmap`, each turn of such a loop would otherwise copy the whole result.
         loop: _Visit = sequential_vmap(

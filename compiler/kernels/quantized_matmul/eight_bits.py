@@ -98,6 +98,8 @@ def dot_in_eight_bits(
     right: jax.Array,
     dimension_numbers: Any,
     is_kernel_first: bool = False,
+    *,
+    has_one_scale: bool = False,
 ) -> jax.Array:
     """Approximates `lax.dot_general`, with a result of at least fp32.
 
@@ -107,6 +109,8 @@ def dot_in_eight_bits(
         right: The second one.
         dimension_numbers: As for `lax.dot_general`.
         is_kernel_first: Which operand holds the weights. Only a rotation asks.
+        has_one_scale: Whether each operand has a single scale, and a GPU may use its
+            fast sums. Only `fp8` has the range for that.
 
     Example:
         >>> x, w = jnp.array([[127.0, 0.4, 2.6]]), jnp.ones((3, 1))
@@ -120,8 +124,8 @@ def dot_in_eight_bits(
     arrays = left.astype(float_type), right.astype(float_type)
     are_kernels = is_kernel_first, not is_kernel_first
     first, second = map(_Operand, arrays, summed, batched, are_kernels)
-    x, x_scales = _quantize(rounding, first)
-    y, y_scales = _quantize(rounding, second)
+    x, x_scales = _quantize(rounding, first, has_one_scale)
+    y, y_scales = _quantize(rounding, second, has_one_scale)
     last_dims = range(x_scales.ndim, x.ndim), range(y_scales.ndim, y.ndim)
     first_dims = range(len(first.batched))
     is_float = FORMATS[rounding.format].is_float
@@ -129,8 +133,8 @@ def dot_in_eight_bits(
         x,
         y,
         (last_dims, (first_dims, first_dims)),
-        # Otherwise a GPU may sum fp8 with fewer bits than fp32 has.
-        precision=lax.Precision.HIGHEST,
+        # The fast sums of a GPU have fewer bits than fp32.
+        precision=lax.Precision.DEFAULT if has_one_scale else lax.Precision.HIGHEST,
         preferred_element_type=float_type if is_float else jnp.int32,
     )
     y_scales = jnp.expand_dims(y_scales, range(len(first_dims), x_scales.ndim))
@@ -138,7 +142,9 @@ def dot_in_eight_bits(
     return sums * x_scales * y_scales
 
 
-def _quantize(rounding: Rounding, operand: _Operand) -> tuple[jax.Array, jax.Array]:
+def _quantize(
+    rounding: Rounding, operand: _Operand, has_one_scale: bool
+) -> tuple[jax.Array, jax.Array]:
     """Returns an operand as `[*batched, *others, *summed]`, and its scales.
 
     A GPU multiplies eight bits only if both operands have their summed dims last.
@@ -154,7 +160,8 @@ def _quantize(rounding: Rounding, operand: _Operand) -> tuple[jax.Array, jax.Arr
     rotates_last = block > 1 and is_kernel
     with jax.named_scope(FINDING_SCALES):
         magnitudes = _bound_rotated(x, summed[-1], block) if rotates_last else abs(x)
-        largest = magnitudes.max(summed, keepdims=True, initial=0)
+        dims = (*summed, *others) if has_one_scale else summed
+        largest = magnitudes.max(dims, keepdims=True, initial=0)
     scales = _choose_scales(rounding, largest)
     scaled = (x * (1 / scales)).transpose(order)
     scales = scales.transpose(order).squeeze(tuple(range(-len(summed), 0)))

@@ -30,9 +30,9 @@ from diamond.compiler.kernels.quantized_matmul.eight_bits import (
     MAX_ROTATED_VALUES,
     Rounding,
     ScaleGroup,
-    dot_in_eight_bits,
 )
 from diamond.compiler.kernels.quantized_matmul.packing import Packed
+from diamond.compiler.kernels.quantized_matmul.table import multiply_in_eight_bits
 from diamond.compiler.kernels.remat_names import EIGHT_BIT_PRODUCT
 
 Product = Callable[[jax.Array, jax.Array], jax.Array]
@@ -189,7 +189,7 @@ def _run_in_eight_bits(
         left, right = (read_atom(atom, known) for atom in equation.invars)
         numbers = equation.params["dimension_numbers"]
         output: Any = equation.outvars[0]
-        result = dot_in_eight_bits(rounding, left, right, numbers, are_kernels[0])
+        result = multiply_in_eight_bits(rounding, left, right, numbers, are_kernels[0])
         known[output] = result.astype(output.aval.dtype)
     y: jax.Array = read_atom(jaxpr.outvars[0], known)
     return y

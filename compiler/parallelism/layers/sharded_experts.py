@@ -16,7 +16,9 @@ from collections.abc import Callable
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.kernels.grouped_matmul.tiles import ExpertTiles, sort_by_expert
+from diamond.compiler.kernels.grouped_matmul.rows import ExpertRows
+from diamond.compiler.kernels.grouped_matmul.table import sort_by_expert
+from diamond.compiler.kernels.quantized_matmul.linear import Kernel
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.token_shares import TokenShares
 from diamond.compiler.plan.scopes import RARE_SCOPE
@@ -24,12 +26,12 @@ from diamond.compiler.plan.scopes import RARE_SCOPE
 # A turn holds this many times the choices of an even load.
 _TURN_LOAD = 1.25
 # `(tiles, tokens, weights) -> outputs` sums the weighted outputs of each token's tiles.
-type ApplyExperts = Callable[[ExpertTiles, jax.Array, jax.Array], jax.Array]
+type ApplyExperts = Callable[[ExpertRows, jax.Array, jax.Array], jax.Array]
 
 
 def apply_sharded_experts(
     group: DeviceGroup,
-    num_experts: int,
+    kernels: Kernel,
     apply: ApplyExperts,
     tokens: jax.Array,
     weights: jax.Array,
@@ -39,14 +41,14 @@ def apply_sharded_experts(
 
     Args:
         group: The devices, each with equally many consecutive experts.
-        num_experts: The number of experts on all devices.
+        kernels: This device's, as for `sort_by_expert`.
         apply: Applies this device's experts. It must send no message.
         tokens: This device's tokens, `[T, width]`.
         weights: The router's weights, `[T, k]`.
         choices: The experts that each token has selected, `int32[T, k]`.
     """
     num_tokens, top_k = group.size * len(tokens), choices.shape[1]
-    num_local = num_experts // group.size
+    num_local = kernels.shape[0]
     most = num_tokens * min(top_k, num_local)
     size = min(most, math.ceil(_TURN_LOAD * choices.size))
     of_tokens = TokenShares(group, (num_tokens, tokens.shape[1]))
@@ -61,7 +63,7 @@ def apply_sharded_experts(
 
     def take_turn(turn: jax.Array | int) -> jax.Array:
         chosen = jnp.where(is_own & (turns == turn), experts, num_local)
-        return apply(sort_by_expert(chosen, num_local, size), tokens, weights)
+        return apply(sort_by_expert(chosen, kernels, size), tokens, weights)
 
     def add_turn(total: jax.Array, turn: jax.Array) -> tuple[jax.Array, None]:
         is_needed = highest_load > turn * size

@@ -17,7 +17,7 @@ from diamond.compiler.backend.compat import (
     iter_equations,
     iter_inner_jaxprs,
 )
-from diamond.compiler.kernels.attention.table import find_choice
+from diamond.compiler.kernels.choice import find_choice
 from diamond.compiler.kernels.precision import is_eight_bit
 from diamond.compiler.plan import Work
 from diamond.compiler.plan.scopes import (
@@ -43,13 +43,6 @@ _FREE = ALIASING | _VIEWS
 ATTENTION_LOOPS = {"_attend_tiles", "_attend_tiles_vjp"}
 # The counts are keyed by the fields of `Work`, and by this before a pipeline's parts.
 _PART = "part "
-# The matrix products in a call of each kernel. Splash attention's three kernels have
-# two, three and four of them, and each counts as their mean.
-_ATTENTION_KERNELS = {
-    "dot_product_attention_fwd": 2,
-    "dot_product_attention_bwd": 5,
-    "pallas_call": 3,
-}
 
 
 def count_work(
@@ -90,7 +83,7 @@ def _count_jaxpr(
         if equation.primitive.name in _FREE:
             continue
         path = f"{scope}/{equation.source_info.name_stack}"
-        kernel = _count_attention_kernel(equation, path)
+        kernel = _count_kernel(equation, path)
         if equation.primitive.name == "scatter-add" and _is_in_place(equation, jaxpr):
             # The new rows are read, and as many old ones are read and written.
             num_bytes = 3 * count_atom_bytes(equation.invars[2:])
@@ -138,7 +131,7 @@ def _count_bodies(
         is_taken = [each is None or (is_on_cpu and "cpu" in each) for each in platforms]
         bodies = [bodies[is_taken.index(True)]]
     # A batch of packed documents usually takes one pass.
-    if name == "cond" and (find_choice(scope) or RARE_SCOPE in scope):
+    if name == "cond" and (_is_in_kernel(scope) or RARE_SCOPE in scope):
         bodies = bodies[:1]
     counts = [_count_jaxpr(body, scope, is_on_cpu, repeats) for body in bodies]
     if name == "cond" and not any(map(_is_pipeline_branch, bodies)):
@@ -164,16 +157,18 @@ def _count_bodies(
     return total
 
 
-def _count_attention_kernel(equation: core.JaxprEqn, scope: str) -> Counter[str]:
-    """Counts a fused attention kernel, and returns no counts for another operation."""
-    name = equation.primitive.name
-    if name not in _ATTENTION_KERNELS or not (choice := find_choice(scope)):
+def _is_in_kernel(scope: str) -> bool:
+    choice = find_choice(scope)
+    return bool(choice and choice.implementation.count_flops)
+
+
+def _count_kernel(equation: core.JaxprEqn, scope: str) -> Counter[str]:
+    """Counts a fused kernel as its table does, and another operation not at all."""
+    choice = find_choice(scope)
+    if choice is None or (count_flops := choice.implementation.count_flops) is None:
         return Counter()
-    case = choice.case
-    reach = case.window or case.num_tokens
-    num_pairs = reach * case.num_tokens - reach * (reach - 1) // 2
-    num_terms = case.num_examples * case.num_heads * num_pairs * case.head_dim
-    return Counter(product_flops=2 * _ATTENTION_KERNELS[name] * num_terms, kernels=1)
+    flops = count_flops(choice.case, equation.primitive.name)
+    return Counter(product_flops=flops, kernels=1) if flops else Counter()
 
 
 def _is_pipeline_branch(jaxpr: core.Jaxpr) -> bool:

@@ -102,6 +102,9 @@ def count_product_flops(equation: core.JaxprEqn) -> int:
         _, *dims = equation.params["dimension_numbers"].rhs_spec  # Outputs come first.
         num_terms = math.prod(operands[1].shape[dim] for dim in dims)
         num_terms /= math.prod(equation.params["lhs_dilation"])  # The rest are zeros.
+    elif equation.primitive.name == "ragged_dot_general":
+        # Each value on the left meets one row on the right, whichever dim is ragged.
+        return int(2 * math.prod(operands[0].shape) * operands[1].shape[-1])
     else:
         return 0
     result: Any = equation.outvars[0].aval

@@ -11,8 +11,8 @@ from typing import Protocol, runtime_checkable
 import jax
 import jax.numpy as jnp
 
-from diamond.compiler.kernels.cross_entropy.blockwise import LogitSums
 from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
+from diamond.compiler.kernels.cross_entropy.sums import LogitSums
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.sequence import SequenceGroup
 

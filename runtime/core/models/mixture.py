@@ -21,7 +21,8 @@ from flax import nnx
 from jax.ad_checkpoint import checkpoint_name
 
 from diamond.compiler.backend.labels import label
-from diamond.compiler.kernels.grouped_matmul.tiles import ExpertTiles, sort_by_expert
+from diamond.compiler.kernels.grouped_matmul.rows import ExpertRows
+from diamond.compiler.kernels.grouped_matmul.table import sort_by_expert
 from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.kernels.quantized_matmul.linear import Kernel, apply_kernel
 from diamond.compiler.kernels.remat_names import EXPERT_PRODUCT
@@ -187,17 +188,19 @@ class Mixture(nnx.Module):
             outputs = self._apply_to_slots(apply, slots.dispatch(tokens))
             return slots.combine(outputs, weights), slots.has_slot
 
-        def apply_to_tiles(tiles: ExpertTiles, x: jax.Array, w: jax.Array) -> jax.Array:
+        def apply_to_tiles(tiles: ExpertRows, x: jax.Array, w: jax.Array) -> jax.Array:
             # The last layer is linear, so its inputs can take the router's weights. The
             # backward pass then needs no copy of its outputs.
             rows, scales = tiles.dispatch(x), tiles.slots.spread(w)
             return tiles.combine(apply(rows, tiles.multiply, scales))
 
+        first = self.up.kernel if isinstance(self.up, ExpertDense) else self.up
+        kernels = read_kernel(first)
         if (group := self.expert_group) is None:
-            y = apply_to_tiles(sort_by_expert(choices, num_experts), tokens, weights)
+            y = apply_to_tiles(sort_by_expert(choices, kernels), tokens, weights)
         else:
             y = apply_sharded_experts(
-                group, num_experts, apply_to_tiles, tokens, weights, choices
+                group, kernels, apply_to_tiles, tokens, weights, choices
             )
         return y, jnp.ones(choices.shape, bool)
 

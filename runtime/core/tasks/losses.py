@@ -18,6 +18,7 @@ import optax
 
 from diamond.compiler.backend.labels import label
 from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
+from diamond.compiler.kernels.cross_entropy.one_pass import ReducedLogits
 from diamond.compiler.kernels.precision import widen_to_fp32
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.step.mean import Mean
@@ -186,7 +187,7 @@ def _compute_target_losses(
     is_class = mark_classes(shard_width, num_classes, group)
     if isinstance(logits, FactoredLogits) and is_class is not None:
         logits = replace(logits, is_class=is_class)
-    if isinstance(logits, FactoredLogits | TargetLogits):
+    if isinstance(logits, FactoredLogits | ReducedLogits | TargetLogits):
         with label("does", "head"):
             lse, target_logits, logit_sums = logits.reduce(targets - offset)
         # The normalizer is unchanged if one class stands for all of this device's.

@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 import jax
 from flax import nnx
 
+from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
+from diamond.compiler.kernels.cross_entropy.table import score_logits
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.compiler.step.task import ROUTING_GROUPS, Batch, add_penalty
@@ -122,11 +124,17 @@ def make_objective(
     def make_loss(axes: ModelAxes) -> LossFn:
         example_losses = make_example_losses(train.loss, num_outputs, axes.tensor)
 
-        def compute(model: Any, batch: Batch) -> Any:
-            x = unflatten_batch(inputs, batch)
-            outputs = model(casts.inputs(x))
+        def score(outputs: Any, batch: Batch) -> Any:
             losses = example_losses(outputs, batch["y"])
             return reduce_losses(apply_example_weights(losses, batch))
+
+        def compute(model: Any, batch: Batch) -> Any:
+            outputs = model(casts.inputs(unflatten_batch(inputs, batch)))
+            # `FrozenLogits`, a subclass, stands for those of a short sequence.
+            if type(outputs) is not FactoredLogits:
+                return score(outputs, batch)
+            is_sharded = axes.tensor is not None and outputs.shape[-1] != num_outputs
+            return score_logits(outputs, score, batch, is_sharded=is_sharded)
 
         return compute
 

@@ -8,7 +8,7 @@ training loop sees only the outermost wrapper.
 
 from collections.abc import Callable
 
-from diamond.compiler.program.attention import describe_slow_attention, list_attention
+from diamond.compiler.program.kernel_choices import describe_slow_kernel, list_kernels
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.queries.roles import find_adaptive_period, has_population
 from diamond.runtime.base.system.notes import as_warning
@@ -32,10 +32,8 @@ def _open_mesh(
         note(other)
     if program.executables.platform != "cpu":
         device = program.mesh.abstract_mesh.abstract_device
-        choices = list_attention(
-            program.plan, program.task, session.step_shapes, device
-        )
-        if slow := describe_slow_attention(choices):
+        choices = list_kernels(program.plan, program.task, session.step_shapes, device)
+        if slow := describe_slow_kernel(choices):
             note(as_warning(slow))
     if axes := program.executables.overlapped:
         note(f"exchanges over {join_words(axes, 'and')} overlap with the next steps")

@@ -23,7 +23,7 @@ import jax
 
 from diamond.compiler.backend.collector import pause_collector
 from diamond.compiler.backend.compat import make_mesh
-from diamond.compiler.kernels.trial import ATTENTION_ENV
+from diamond.compiler.kernels.tables import OPERATIONS
 from diamond.dsl.diagnostics.wording import format_table
 from diamond.dsl.vocabulary.hardware import MEASURED
 from diamond.dsl.vocabulary.scheme import Axis
@@ -50,7 +50,8 @@ _PACKAGES = (
 )
 _VARIABLES = (
     *("JAX_PLATFORMS", "JAX_DEFAULT_MATMUL_PRECISION", "XLA_FLAGS", "LIBTPU_INIT_ARGS"),
-    *(GPU_SHARE_ENV, OLD_GPU_SHARE_ENV, ATTENTION_ENV, "NCCL_P2P_DISABLE"),
+    *(GPU_SHARE_ENV, OLD_GPU_SHARE_ENV, "NCCL_P2P_DISABLE"),
+    *(operation.variable for operation in OPERATIONS),
 )
 
 

@@ -24,7 +24,8 @@ import jax
 import numpy as np
 from flax import nnx
 
-from diamond.compiler.program.attention import describe_choice, list_attention
+from diamond.compiler.kernels.attention.table import ATTENTION
+from diamond.compiler.program.kernel_choices import list_kernels
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
@@ -239,10 +240,11 @@ def open_case(name: str, scheme: Scheme, k: int, peers: Peers) -> Session:
 def _name_attention(session: Session) -> str:
     """Says which attention the program has run, and why if it is no fused kernel."""
     device = session.program.mesh.abstract_mesh.abstract_device
-    choices = list_attention(session.plan, session.task, session.step_shapes, device)
+    choices = list_kernels(session.plan, session.task, session.step_shapes, device)
     return "".join(
-        f"; {describe_choice(x)}" + f", since {x.reason}" * bool(x.reason)
+        f"; {x.describe()}" + f", since {x.reason}" * bool(x.reason)
         for x in choices
+        if x.operation is ATTENTION
     )
 
 

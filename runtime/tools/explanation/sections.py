@@ -17,12 +17,12 @@ from diamond.compiler.cost.machine import (
     look_up_slowest,
 )
 from diamond.compiler.plan.transports import Transport
-from diamond.compiler.program.attention import describe_attention, list_attention
 from diamond.compiler.program.estimation.estimates import add_flops, describe_device
 from diamond.compiler.program.estimation.step_estimate import StepEstimate
 from diamond.compiler.program.explanation import explain
 from diamond.compiler.program.explanation.explain_clients import describe_clients
 from diamond.compiler.program.explanation.explain_runs import describe_times
+from diamond.compiler.program.kernel_choices import describe_kernels, list_kernels
 from diamond.compiler.program.peak_memory import describe_peaks
 from diamond.dsl.vocabulary import Table
 from diamond.dsl.vocabulary.queries.roles import find_site_axis, is_masked
@@ -121,7 +121,7 @@ class _SectionWriter:
         # On a CPU there is no kernel to choose. Elsewhere, `device` decides.
         if device is not None or jax.default_backend() != "cpu":
             shapes, target = session.step_shapes, describe_device(device)
-            yield describe_attention(list_attention(plan, session.task, shapes, target))
+            yield describe_kernels(list_kernels(plan, session.task, shapes, target))
 
     def iter_time(self) -> Iterator[str]:
         scheme, task, plan = self.session.scheme, self.session.task, self.step.plan

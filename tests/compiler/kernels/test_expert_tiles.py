@@ -9,19 +9,22 @@ from hypothesis import strategies as st
 
 from diamond.compiler.backend.compat import iter_equations
 from diamond.compiler.kernels.grouped_matmul import tiles as expert_tiles
+from diamond.compiler.kernels.grouped_matmul.ragged import sort_without_padding
 from diamond.compiler.program.estimation.model_flops import count_model_flops
 
 NUM_EXPERTS = 5
 
 
-@pytest.fixture(params=["cpu", "gpu"])
+@pytest.fixture(params=["cpu", "gpu", "ragged"])
 def device(request, monkeypatch):
     """Has these small kernels take the loops that a device takes for large ones."""
     monkeypatch.setattr(
         expert_tiles, "is_traced_for_cpu", lambda: request.param == "cpu"
     )
-    monkeypatch.setattr(expert_tiles, "_MAX_NARROW_SIDE", 0)
+    monkeypatch.setattr(expert_tiles, "MAX_NARROW_SIDE", 0)
     monkeypatch.setattr(expert_tiles, "_MAX_COPIED_VALUES", 60)  # Five kernels.
+    if request.param == "ragged":
+        monkeypatch.setattr(expert_tiles, "sort_into_tiles", sort_without_padding)
 
 
 def draw(num_tokens):
@@ -35,7 +38,7 @@ def draw(num_tokens):
 
 def in_tiles(arrays, choices, transposed=False):
     x, kernels, biases, weights = arrays
-    tiles = expert_tiles.sort_by_expert(choices, NUM_EXPERTS)
+    tiles = expert_tiles.sort_into_tiles(choices, NUM_EXPERTS)
     kernels = kernels.mT if transposed else kernels
     rows = tiles.multiply(tiles.dispatch(x), kernels, transposed=transposed)
     return jnp.sin(
@@ -49,7 +52,7 @@ def one_by_one(arrays, choices):
     return jnp.sin(jnp.einsum("tk,tkn->tn", weights, rows)).sum()
 
 
-@pytest.mark.fast_cases("cpu-99-False", "gpu-99-True")
+@pytest.mark.fast_cases("cpu-99-False", "gpu-99-True", "ragged-99-True")
 @pytest.mark.parametrize("transposed", [False, True])
 @pytest.mark.parametrize("num_tokens", [1, 7, 99, 400])
 def test_values_and_gradients(device, num_tokens, transposed):

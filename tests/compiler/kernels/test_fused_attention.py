@@ -13,13 +13,13 @@ from jax.experimental.pallas.ops.tpu import splash_attention as splash
 from jax.sharding import Mesh, PartitionSpec
 
 from diamond.compiler.backend.compat import get_manual_device_kind, make_splash_kernel
-from diamond.compiler.kernels.attention import table as fused
+from diamond.compiler.kernels import choice
 from diamond.compiler.kernels.attention.blockwise import blockwise_attention
-from diamond.compiler.kernels.trial import (
-    AttentionCase,
-    KernelCallError,
-    try_kernel,
-)
+from diamond.compiler.kernels.attention.case import AttentionCase, make_case
+from diamond.compiler.kernels.attention.cudnn import cudnn_attention
+from diamond.compiler.kernels.attention.splash import splash_attention
+from diamond.compiler.kernels.attention.table import ATTENTION
+from diamond.compiler.kernels.trial import KernelCallError, try_kernel
 from diamond.compiler.program.estimation.liveness import estimate_peak_bytes
 from diamond.runtime.core.models.attention import causal_attention
 from tests.helpers.kernels import stand_in_for_cudnn
@@ -57,7 +57,7 @@ def _compare(kernel, num_tokens, kv_heads, window, *batches_of_ids) -> None:
 def test_splash_gives_the_same_attention(num_tokens, kv_heads, window, has_documents):
     lengths = np.array([[128], [171]])
     ids = np.arange(num_tokens) // lengths if has_documents else None
-    kernel = partial(fused.splash_attention, interpret=True)
+    kernel = partial(splash_attention, interpret=True)
     _compare(kernel, num_tokens, kv_heads, window, ids)
 
 
@@ -96,10 +96,10 @@ def cudnn():
 @pytest.mark.parametrize("form", ["plain", "packed", "packed with a window", "vmap"])
 def test_cudnn_is_asked_for_the_same_attention(form, cudnn) -> None:
     def map_examples(q, k, v, ids, window):
-        attend = partial(fused.cudnn_attention, window=window)
+        attend = partial(cudnn_attention, window=window)
         return jax.vmap(attend)(*(x[:, None] for x in (q, k, v, ids)))[:, 0]
 
-    kernel = map_examples if form == "vmap" else fused.cudnn_attention
+    kernel = map_examples if form == "vmap" else cudnn_attention
     window = None if form == "packed" else 7
     batches = [None] if form == "plain" else [np.int32(x) for x in DOCUMENTS.values()]
     _compare(kernel, 100, 2, window, *batches)
@@ -107,7 +107,7 @@ def test_cudnn_is_asked_for_the_same_attention(form, cudnn) -> None:
 
 def test_the_passes_follow_the_documents_and_not_the_padding() -> None:
     x = jnp.ones((2, 100, 1, 8))
-    attend, counts = jax.jit(lambda ids: fused.cudnn_attention(x, x, x, ids, None)), []
+    attend, counts = jax.jit(lambda ids: cudnn_attention(x, x, x, ids, None)), []
     with stand_in_for_cudnn(counts_calls=True) as calls:
         for ids in DOCUMENTS.values():
             calls.clear()
@@ -125,30 +125,27 @@ def test_the_slots_workspace_has_at_most_two_gib(kv_heads, num_slots, cudnn) -> 
     with mock.patch.object(primitives._dot_product_attention_fwd_p, "bind") as bind:
         bind.side_effect = InterruptedError
         with pytest.raises(InterruptedError):
-            jax.eval_shape(partial(fused.cudnn_attention, window=None), q, k, k, ids)
+            jax.eval_shape(partial(cudnn_attention, window=None), q, k, k, ids)
     lengths = bind.call_args.args[4]
     assert lengths.shape == (1, num_slots)
 
 
 @pytest.fixture
-def choose(monkeypatch):
+def choose():
     """Returns a function that names the attention which a kind of device gets."""
-    for name in ("blockwise", "splash", "cudnn"):
-        monkeypatch.setattr(fused, f"{name}_attention", lambda q, *_: -q)
 
     def choose(kind, tokens=2048, dim=128, dtype="bfloat16", ids=None, **device):
         own = {"device_kind": kind, "compute_capability": "9.0", "fault": ""} | device
         x = jax.ShapeDtypeStruct((1, tokens, 2, dim), dtype)
         with (
             mock.patch.object(jax, "local_devices", lambda: [SimpleNamespace(**own)]),
-            mock.patch.object(fused, "get_manual_device_kind", lambda: kind),
-            mock.patch.object(fused, "is_traced_for_cpu", lambda: kind == "cpu"),
-            mock.patch.object(fused, "try_kernel", lambda *_: own["fault"]),
+            mock.patch.object(choice, "get_manual_device_kind", lambda: kind),
+            mock.patch.object(choice, "is_traced_for_cpu", lambda: kind == "cpu"),
+            mock.patch.object(choice, "try_kernel", lambda *_: own["fault"]),
         ):
-            traced = jax.make_jaxpr(lambda x: causal_attention(x, x, x, ids))(x)
-        [choice] = fused.list_choices(traced.jaxpr)
-        assert bool(choice.reason) == (choice.method in ("blockwise", "whole"))
-        return choice.method
+            chosen = choice.choose(ATTENTION, make_case(x, x, x, ids, None))
+        assert bool(chosen.reason) != bool(chosen.implementation.kind)
+        return chosen.implementation.name
 
     return choose
 
@@ -229,7 +226,7 @@ def test_a_kernel_that_the_device_refuses_fails_its_trial() -> None:
         return q * jax.ffi.ffi_call("absent", jax.ShapeDtypeStruct((), q.dtype))()
 
     with pytest.warns(RuntimeWarning, match="its trial on cpu: .*DIAMOND_ATTENTION"):
-        assert "absent" in try_kernel(refused, SMALL_CASE, jax.devices()[0])
+        assert "absent" in try_kernel(ATTENTION, refused, SMALL_CASE, jax.devices()[0])
 
 
 def test_a_wrong_call_of_a_kernel_is_an_error(monkeypatch) -> None:
@@ -237,7 +234,7 @@ def test_a_wrong_call_of_a_kernel_is_an_error(monkeypatch) -> None:
     monkeypatch.setattr(primitives, "_dot_product_attention_fwd_p", primitive)
     case = SMALL_CASE._replace(window=5)  # No other test has left a trace of it.
     with pytest.raises(KernelCallError, match="unexpected keyword argument 'seed'"):
-        try_kernel(fused.cudnn_attention, case, jax.devices()[0])
+        try_kernel(ATTENTION, cudnn_attention, case, jax.devices()[0])
 
 
 @pytest.mark.slow
@@ -246,7 +243,9 @@ def test_the_trial_judges_values_and_gradients_during_a_trace() -> None:
 
     def passes(kernel) -> bool:
         def trace():
-            verdicts.append(not try_kernel(kernel, SMALL_CASE, jax.devices()[0]))
+            verdicts.append(
+                not try_kernel(ATTENTION, kernel, SMALL_CASE, jax.devices()[0])
+            )
 
         mesh = Mesh(jax.devices(), ("all",))
         jax.eval_shape(jax.shard_map(trace, mesh=mesh, in_specs=(), out_specs=None))
@@ -265,13 +264,13 @@ def test_the_trial_judges_values_and_gradients_during_a_trace() -> None:
 @pytest.mark.slow
 def test_the_trial_covers_passes_and_windows_of_packed_rows(cudnn) -> None:
     case, cpu = AttentionCase(2, 128, 4, 2, 8, True, 20), jax.devices()[0]
-    assert try_kernel(fused.cudnn_attention, case, cpu) == ""
+    assert try_kernel(ATTENTION, cudnn_attention, case, cpu) == ""
     for wrong in (
         lambda q, k, v, ids, window: causal_attention(q, k, v, ids, None),
         lambda q, k, v, ids, window: causal_attention(q, k, v, ids.clip(0, 4), window),
     ):
         with pytest.warns(RuntimeWarning, match="its results are off by"):
-            assert try_kernel(wrong, case, cpu)
+            assert try_kernel(ATTENTION, wrong, case, cpu)
 
 
 @pytest.mark.slow
@@ -281,12 +280,12 @@ def test_the_trial_has_a_document_that_is_longer_than_half_a_row() -> None:
 
     case = AttentionCase(1, 256, 1, 1, 64, True, 128)
     with pytest.warns(RuntimeWarning, match="its results are off by"):
-        assert try_kernel(ignore_window, case, jax.devices()[0])
+        assert try_kernel(ATTENTION, ignore_window, case, jax.devices()[0])
 
 
 def test_the_memory_estimate_takes_a_kernel_for_one_operation() -> None:
     x = jax.ShapeDtypeStruct((1, 2048, 2, 128), jnp.bfloat16)
-    traced = jax.make_jaxpr(lambda x: fused.splash_attention(x, x, x, None, None))(x)
+    traced = jax.make_jaxpr(lambda x: splash_attention(x, x, x, None, None))(x)
     assert "pallas_call" in {e.primitive.name for e in iter_equations(traced.jaxpr)}
     num_bytes = 2 * x.size
     assert 2 * num_bytes <= estimate_peak_bytes(traced.jaxpr, []) < 8 * num_bytes

@@ -7,6 +7,8 @@ import jax.numpy as jnp
 import numpy as np
 import pytest
 
+from diamond.compiler.kernels.grouped_matmul.ragged import sort_without_padding
+from diamond.compiler.parallelism.layers import sharded_experts
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.layers.sharded_experts import apply_sharded_experts
 
@@ -19,7 +21,11 @@ def apply_on_device(kernels, tokens, weights, choices):
         return tiles.combine(jnp.tanh(rows) * tiles.slots.spread(w))
 
     group = DeviceGroup("lane", DEVICES, "experts")
-    return apply_sharded_experts(group, EXPERTS, apply, tokens, weights, choices)
+    return apply_sharded_experts(group, kernels, apply, tokens, weights, choices)
+
+
+def sort_raggedly(choices, kernels, max_choices):
+    return sort_without_padding(choices, len(kernels), max_choices)
 
 
 def apply_by_definition(kernels, tokens, weights, choices):
@@ -28,10 +34,12 @@ def apply_by_definition(kernels, tokens, weights, choices):
     return jnp.einsum("dtk,dtkn->dtn", weights, outputs)
 
 
-@pytest.mark.parametrize("has_primaries", [False, True])
-def test_outputs_and_gradients_under_any_load(has_primaries, monkeypatch):
+@pytest.mark.parametrize("layout", ["cpu", "primaries", "ragged"])
+def test_outputs_and_gradients_under_any_load(layout, monkeypatch):
     path = "diamond.compiler.kernels.grouped_matmul.tiles.is_traced_for_cpu"
-    monkeypatch.setattr(path, lambda: not has_primaries)
+    monkeypatch.setattr(path, lambda: layout == "cpu")
+    if layout == "ragged":
+        monkeypatch.setattr(sharded_experts, "sort_by_expert", sort_raggedly)
     rng = np.random.default_rng(0)
     shapes = (2, WIDTH, WIDTH), (TOKENS, WIDTH), (TOKENS, 2), (TOKENS, WIDTH)
     *inputs, cotangent = (rng.standard_normal((DEVICES, *x), "float32") for x in shapes)

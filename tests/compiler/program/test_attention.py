@@ -21,11 +21,12 @@ from diamond.compiler.actors.island import Island
 from diamond.compiler.actors.stages.cut import cut_model
 from diamond.compiler.actors.stages.program import StageProgram
 from diamond.compiler.backend import compat
-from diamond.compiler.kernels.attention import table as fused
+from diamond.compiler.kernels.attention import table
+from diamond.compiler.kernels.choice import list_choices
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.program import build
-from diamond.compiler.program.attention import describe_slow_attention, list_attention
 from diamond.compiler.program.estimation import estimates
+from diamond.compiler.program.kernel_choices import describe_slow_kernel, list_kernels
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary.queries.hosted import find_hosted_pipeline
 from diamond.runtime.assembly.session import open_joined_session, open_session
@@ -57,7 +58,8 @@ def make_parts(train="", rest="", tokens=128, layers=1, precision="bf16"):
 def choose(device, *settings, **sizes):
     scheme, task, shapes = make_parts(*settings, **sizes)
     plan = plan_scheme(scheme, task, shapes)
-    return list_attention(plan, task, shapes, estimates.describe_device(device))
+    choices = list_kernels(plan, task, shapes, estimates.describe_device(device))
+    return [choice for choice in choices if choice.operation is table.ATTENTION]
 
 
 def train_one_step(program):
@@ -85,8 +87,8 @@ def train_one_step(program):
 def test_the_target_decides_the_attention(device, rest, method, advice):
     rest = rest and f"mesh {{ lane = 2 }}\nparallelism {{ {rest} over lane }}"
     choices = choose(device, "", rest, tokens=2048)
-    assert [choice.method for choice in choices] == [method]
-    warning = describe_slow_attention(choices)
+    assert [choice.implementation.name for choice in choices] == [method]
+    warning = describe_slow_kernel(choices)
     assert advice in warning
     assert bool(warning) == bool(advice)
 
@@ -185,8 +187,8 @@ def test_a_step_with_the_kernel_trains_the_same(train, rest):
         with context():
             scheme, task, shapes = make_parts(train, rest, layers=2)
             program = build.build_program(scheme, task, shapes)
-            choices = list_attention(program.plan, task, shapes, None)
-            assert {choice.method for choice in choices} == {method}
+            choices = list_kernels(program.plan, task, shapes, None)
+            assert {choice.implementation.name for choice in choices} == {method}
             changes.append(train_one_step(program))
         jax.clear_caches()  # Built-in tasks share their traces.
     assert np.linalg.norm(changes[1] - changes[0]) < 0.03 * np.linalg.norm(changes[0])
@@ -229,8 +231,8 @@ def test_a_loss_that_takes_derivatives_gets_no_kernel():
     for loss, method in ((plain_loss, "cudnn"), (gradient_penalty, "whole")):
         task = UserParts(Attends, loss).make_task(scheme, None, shapes, None)
         plan = plan_scheme(scheme, task, shapes)
-        [choice] = list_attention(plan, task, shapes, h100)
-        assert choice.method == method
+        [choice] = list_kernels(plan, task, shapes, h100)
+        assert choice.implementation.name == method
     assert "takes a derivative" in choice.reason
 
 
@@ -252,15 +254,18 @@ def join_and_trace(port: int, rank: int) -> None:
     with (
         pretend_h100(),
         mock.patch.object(build, "needs_agreement", lambda mesh: True),
-        mock.patch.object(fused, "try_kernel", lambda *_: "it is broken" * rank),
+        mock.patch(
+            "diamond.compiler.kernels.choice.try_kernel",
+            lambda *_: "it is broken" * rank,
+        ),
         # The CPU that stands in for the H100 has no compute capability to ask for.
-        mock.patch.object(fused, "_find_capability", lambda kind: 9),
+        mock.patch.object(table, "find_capability", lambda kind: 9),
     ):
         scheme, task, shapes = make_parts("", ZERO)
         program = build.build_program(scheme, task, shapes)
         traced = program.executables.trace_step(frozenset())
-    [choice] = fused.list_choices(traced.jaxpr)
-    print(json.dumps([choice.method, choice.reason]))
+    [choice] = list_choices(traced.jaxpr)
+    print(json.dumps([choice.implementation.name, choice.reason]))
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import jax.numpy as jnp
 import pytest
 
 from diamond.compiler.backend.compat import count_scan_operands, make_abstract_mesh
-from diamond.compiler.kernels.grouped_matmul.tiles import sort_by_expert
+from diamond.compiler.kernels.grouped_matmul.table import sort_by_expert
 from diamond.compiler.program.estimation.dataflow import build_graph
 from diamond.compiler.program.estimation.estimates import describe_device
 from diamond.compiler.program.estimation.liveness import (
@@ -89,8 +89,9 @@ def apply_delta_rule(x):
 
 
 def apply_experts(x):
-    tiles = sort_by_expert(x[:, :8].argmax(1)[:, None], num_experts=8)
-    return tiles.multiply(tiles.dispatch(x), x.reshape(8, 256, 32)).sum()
+    kernels = x.reshape(8, 256, 32)
+    tiles = sort_by_expert(x[:, :8].argmax(1)[:, None], kernels)
+    return tiles.multiply(tiles.dispatch(x), kernels).sum()
 
 
 @pytest.mark.parametrize("layer", [apply_delta_rule, apply_experts])

@@ -9,6 +9,8 @@ import numpy as np
 import optax
 import pytest
 
+from diamond.compiler.kernels.choice import find_choice
+from diamond.compiler.kernels.cross_entropy import table
 from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
 from diamond.compiler.kernels.token_blocks import MAX_BLOCK_TOKENS
 from diamond.compiler.program.build import build_program
@@ -92,6 +94,54 @@ def test_blocks_train_and_evaluate_alike(name: str) -> None:
         # Three divides neither the 20 tokens, nor a device's 10, nor a ring's 5.
         with blocks_of(3):
             _assert_close(_train(SCHEMES[name]), expected)
+
+
+ONE_PASS_SCHEMES = SCHEMES | {
+    "stages": cut_scheme(PIPELINE, model=replace(TIED, layers=2), loss=LOSS),
+    "accumulated": cut_scheme(model=MODEL, loss=LOSS, accumulate=2),
+    "offloaded": cut_scheme(model=TIED, loss=LOSS, offload="parameters"),
+}
+
+
+@pytest.mark.fast_cases("documents")
+@pytest.mark.parametrize("name", ONE_PASS_SCHEMES)
+def test_the_loss_in_one_pass_trains_alike(name, monkeypatch) -> None:
+    with jax.enable_x64(True):
+        expected = _train(ONE_PASS_SCHEMES[name])
+        monkeypatch.setenv("DIAMOND_LOSS", "one_pass")
+        with blocks_of(3):
+            _assert_close(_train(ONE_PASS_SCHEMES[name]), expected)
+
+
+@pytest.mark.fast_cases("trained", "frozen")
+@pytest.mark.parametrize(
+    ("scheme", "counts"),
+    [
+        pytest.param(SCHEMES["documents"], [4, 3], id="trained"),
+        pytest.param(cut_scheme(model=MODEL, adapt=Lora(2)), [3, 2], id="frozen"),
+        pytest.param(SCHEMES["zero"], [4, 3], id="zero"),
+        pytest.param(SCHEMES["tensor"], [4, 4], id="tensor"),
+    ],
+)
+def test_one_pass_spares_a_product_of_the_head(scheme, counts, monkeypatch) -> None:
+    def count_products(setting):
+        monkeypatch.setenv("DIAMOND_LOSS", setting)
+        with jax.enable_x64(True), blocks_of(3):
+            step = _build(scheme)[0].executables.trace_step(frozenset()).jaxpr
+        return sum(count_in_loss(equation) for equation in iter_equations(step.jaxpr))
+
+    def count_in_loss(equation):
+        choice = find_choice(str(equation.source_info.name_stack))
+        if (
+            equation.primitive.name != "scan"
+            or not choice
+            or choice.operation is not table.LOSS
+        ):
+            return 0
+        body = iter_equations(equation.params["jaxpr"].jaxpr)
+        return sum(x.primitive.name == "dot_general" for x in body)
+
+    assert [count_products("blockwise"), count_products("one_pass")] == counts
 
 
 @pytest.mark.fast_cases("zero")

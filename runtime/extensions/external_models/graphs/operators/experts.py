@@ -8,7 +8,7 @@ a linear layer of all experts, however many there are, and drops no token.
 import jax.numpy as jnp
 from jax import Array
 
-from diamond.compiler.kernels.grouped_matmul.tiles import sort_by_expert
+from diamond.compiler.kernels.grouped_matmul.table import sort_by_expert
 from diamond.compiler.kernels.quantized_matmul.linear import Kernel
 from diamond.runtime.extensions.external_models.graphs.operators.table import row
 
@@ -26,7 +26,7 @@ def _apply_experts(
         bias: `[experts, out]`, if the layer has one.
         inputs_first: Whether each matrix is the transpose of PyTorch's usual layout.
     """
-    tiles = sort_by_expert(experts[:, None], weight.shape[0])
+    tiles = sort_by_expert(experts[:, None], weight)
     y = tiles.multiply(tiles.dispatch(x), weight, transposed=not inputs_first)
     if bias is not None:
         y += tiles.select(bias)
