@@ -9,14 +9,11 @@ serves the autotuning. `report` asks `explain` about the latest row of each job.
 """
 
 import argparse
-import itertools
 import json
 import os
 import platform
-import statistics
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 from typing import Any
 
@@ -25,51 +22,25 @@ from benchmarks.common.served_run import DIAMONDC
 from benchmarks.gpu.jobs import HELD_OUT, JOBS, write_job
 
 ROWS = RESULTS / "gpu_steps.jsonl"
-TURN_SECONDS = 0.6
 
 
-class Training:
-    """A compiled job that has taken its first steps."""
+def measure(name: str, folder: Path) -> dict[str, Any]:
+    """Returns a job's row."""
+    # `report` must not take the GPU.
+    import jax
 
-    def __init__(self, name: str, folder: Path) -> None:
-        import jax
+    from benchmarks.gpu.training import DiamondTraining, time_step
 
-        import diamond
-
-        scheme = diamond.load(write_job(JOBS[name], folder))
-        data = diamond.open_data(scheme, root=folder)
-        self._name, self._program = name, diamond.compile(scheme, root=folder)
-        self._state = self._program.init(jax.random.key(0))
-        batches = [self._program.shard(data.batch_at(step)) for step in range(4)]
-        self._batches = itertools.cycle(batches)
-        self.time_steps(2)
-
-    def time_steps(self, count: int) -> float:
-        """Takes some steps, and returns the mean seconds of one."""
-        import jax
-
-        start = time.perf_counter()
-        for batch in itertools.islice(self._batches, count):
-            self._state, metrics = self._program.step(self._state, batch)
-        jax.block_until_ready((self._state, metrics))
-        return (time.perf_counter() - start) / count
-
-    def measure(self) -> dict[str, Any]:
-        """Returns the job's row."""
-        import jax
-
-        count = max(4, round(TURN_SECONDS / self.time_steps(2)))
-        seconds = statistics.median(self.time_steps(count) for _ in range(3))
-        device = jax.devices()[0]
-        return {
-            "job": self._name,
-            "seconds": round(seconds, 5),
-            "bytes": (device.memory_stats() or {}).get("peak_bytes_in_use"),
-            "device": device.device_kind,
-            "flags": os.environ.get("XLA_FLAGS", ""),
-            "python": platform.python_version(),
-            "jax": jax.__version__,
-        }
+    seconds, device = time_step(DiamondTraining(JOBS[name], folder)), jax.devices()[0]
+    return {
+        "job": name,
+        "seconds": round(seconds, 5),
+        "bytes": (device.memory_stats() or {}).get("peak_bytes_in_use"),
+        "device": device.device_kind,
+        "flags": os.environ.get("XLA_FLAGS", ""),
+        "python": platform.python_version(),
+        "jax": jax.__version__,
+    }
 
 
 def read_rows() -> dict[str, dict[str, Any]]:
@@ -117,7 +88,7 @@ def main() -> None:
         print_report()
         return
     with tempfile.TemporaryDirectory() as folder:
-        line = json.dumps(Training(args.job, Path(folder)).measure())
+        line = json.dumps(measure(args.job, Path(folder)))
     print(line)
     with ROWS.open("a") as file:
         print(line, file=file)
