@@ -1,26 +1,23 @@
 """Times training steps of real shapes on one GPU, beside PyTorch's.
 
-    python -m benchmarks.gpu.against_pytorch JOB... [--tunings NAME,...] [--tiny]
+    python -m benchmarks.gpu.against_pytorch JOB [--tunings NAME,...] [--tiny]
 
 Both sides begin with the same weights and batches, in one process, so the GPU must hold
 them both. PyTorch is timed under each tuning, and the fastest is the rival. Diamond
 then takes turns with it, by default and with each other kernel that suits the job. A
-job in eight or four bits has Diamond's own step in bf16 as its rival.
+job in eight or four bits has Diamond's own step in bf16 as its rival. PyTorch takes a
+job's replicas in a loop.
 
 A ratio is Diamond's time over the rival's, with its quartiles over the turns. `apart`
 is the largest difference between their first losses. The rows are added to
 `results/gpu_against_pytorch.jsonl`, and the command fails if any losses disagree.
 """
 
-import os
-
-# JAX must leave PyTorch the memory that it does not need itself.
-os.environ.setdefault("XLA_PYTHON_CLIENT_PREALLOCATE", "false")
-
 import argparse
 import gc
 import itertools
 import json
+import os
 import platform
 import sys
 import tempfile
@@ -74,6 +71,8 @@ def tune_pytorch(start: Start, job: Job, names: Sequence[str]) -> str:
             print(f"PyTorch, {name}: {1000 * seconds[name]:.1f} ms", file=sys.stderr)
         gc.collect()
         torch.cuda.empty_cache()
+    if not seconds:
+        sys.exit("PyTorch fails with every tuning")
     return min(seconds, key=seconds.__getitem__)
 
 
@@ -91,7 +90,7 @@ def compare(job: Job, rival: Training, folder: Path) -> Iterator[dict[str, Any]]
         jax.clear_caches()  # A trace keeps its kernels.
         with mock.patch.dict(os.environ, variables):
             row = _take_turns(job, DiamondTraining(job, folder), rival, expected)
-        yield {"kernels": variables} | row
+        yield row
         gc.collect()
 
 
@@ -105,6 +104,7 @@ def _take_turns(
     )
     num_tokens = count * job.batch * job.context
     return {
+        "kernels": ours.describe_kernels(),
         "tokens_per_second": [
             round(num_tokens / x) for x in (ratio.ours, ratio.theirs)
         ],
@@ -116,7 +116,7 @@ def _take_turns(
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("jobs", nargs="+", choices=JOBS)
+    parser.add_argument("job", choices=JOBS)
     parser.add_argument(
         "--tunings",
         type=lambda text: text.split(","),
@@ -127,40 +127,40 @@ def parse_options() -> argparse.Namespace:
     options = parser.parse_args()
     if not set(options.tunings) <= set(TUNINGS):
         parser.error(f"--tunings takes {', '.join(TUNINGS)}")
-    if "peft" in options.tunings and options.jobs != ["lora"]:
+    if "peft" in options.tunings and options.job != "lora":
         parser.error("the tuning `peft` is for the job `lora`")
-    if not options.tiny and not (
-        jax.default_backend() == "gpu" and torch.cuda.is_available()
-    ):
-        parser.error("JAX and PyTorch must both find a GPU, unless you pass --tiny")
     return options
 
 
 def main() -> None:
-    options, do_agree = parse_options(), True
+    options = parse_options()
     jobs = {name: shrink(job) if options.tiny else job for name, job in JOBS.items()}
+    job = jobs[options.job]
+    if not job.varies:  # JAX never returns memory, and PyTorch needs its half.
+        os.environ.setdefault("XLA_CLIENT_MEM_FRACTION", "0.5")
+    has_gpu = jax.default_backend() == "gpu" and torch.cuda.is_available()
+    if not (has_gpu or options.tiny):
+        sys.exit("JAX and PyTorch must both find a GPU, unless you pass --tiny")
     versions = {
         "device": jax.devices()[0].device_kind,
         "python": platform.python_version(),
         "jax": jax.__version__,
         "torch": torch.__version__,
     }
-    for name in options.jobs:
-        job = jobs[name]
-        with tempfile.TemporaryDirectory() as text:
-            folder = Path(text)
-            if job.varies:
-                beside, rival = job.varies, DiamondTraining(jobs[job.varies], folder)
-            else:
-                beside, rival = open_rival(job, folder, options.tunings)
-            for row in compare(job, rival, folder):
-                do_agree &= row["apart"] <= MAX_APART
-                line = json.dumps({"job": name, "beside": beside} | row | versions)
-                print(line, flush=True)
-                if not options.tiny:
-                    with ROWS.open("a") as file:
-                        print(line, file=file)
-        del rival
+    with tempfile.TemporaryDirectory() as text:
+        folder = Path(text)
+        if job.varies:
+            beside, rival = job.varies, DiamondTraining(jobs[job.varies], folder)
+        else:
+            beside, rival = open_rival(job, folder, options.tunings)
+        do_agree = True
+        for row in compare(job, rival, folder):
+            do_agree &= row["apart"] <= MAX_APART
+            line = json.dumps({"job": options.job, "beside": beside} | row | versions)
+            print(line, flush=True)
+            if not options.tiny:
+                with ROWS.open("a") as file:
+                    print(line, file=file)
     if not do_agree:
         sys.exit(f"some losses are more than {MAX_APART} apart")
 

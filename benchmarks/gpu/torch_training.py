@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch._functorch import config as functorch_config
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from benchmarks.gpu.jobs import CLIP, LOCAL_STEPS
@@ -110,6 +111,8 @@ class TorchTraining:
 
     def __init__(self, start: Start, tuning: Tuning, num_replicas: int) -> None:
         torch.compiler.reset()
+        # This cache's key lacks the kernel of attention, so tunings would share code.
+        functorch_config.enable_autograd_cache = False
         self._replicas = [Replica(start.weights, tuning) for _ in range(num_replicas)]
         self._batches, self._step = itertools.cycle(start.batches), 0
         self._kernels = list(dict.fromkeys([tuning.attention, *_FALLBACKS]))

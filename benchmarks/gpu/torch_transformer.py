@@ -161,8 +161,15 @@ class Block(nn.Module):
         self.mlp_norm = Norm(weights.enter("mlp_norm"))
         make_mlp = Experts if weights.scheme.model.experts else FeedForward
         self.mlp = make_mlp(weights.enter("mlp"))
+        self.is_recomputed = weights.scheme.train.remat == "block"
 
-    def forward(self, x: Tensor, rotations: Any, mask: Any) -> tuple[Tensor, Any]:
+    def forward(self, *inputs: Any) -> tuple[Tensor, Any]:
+        # Inside what is compiled, a checkpoint recomputes only what is needed.
+        if self.is_recomputed:
+            return checkpoint(self._compute, *inputs, use_reentrant=False)
+        return self._compute(*inputs)
+
+    def _compute(self, x: Tensor, rotations: Any, mask: Any) -> tuple[Tensor, Any]:
         x = x + self.attention(self.attention_norm(x), rotations, mask)
         y, imbalance = self.mlp(self.mlp_norm(x))
         return x + y, imbalance
@@ -201,10 +208,7 @@ class Transformer(nn.Module):
         x = x if x.requires_grad else x.detach().requires_grad_()
         constants, imbalance = (self.rotations, self._mask_documents(tokens)), 0.0
         for block in self.blocks:
-            if self.scheme.train.remat == "block":
-                x, own = checkpoint(block, x, *constants, use_reentrant=False)
-            else:
-                x, own = block(x, *constants)
+            x, own = block(x, *constants)
             imbalance += own / len(self.blocks)
         return self.compute_loss(x, targets) + self.scheme.model.balance * imbalance
 

@@ -11,6 +11,7 @@ import numpy as np
 
 import diamond
 from benchmarks.gpu.jobs import LOCAL_STEPS, Job, write_job
+from diamond.compiler.kernels.choice import list_choices
 
 TURN_SECONDS = 0.6
 NUM_BATCHES = 4
@@ -33,6 +34,17 @@ class DiamondTraining:
         self._program = diamond.compile(self.scheme, root=folder, devices=1)
         self._state = self._program.init(jax.random.key(0))
         self._sharded = itertools.cycle(map(self._program.shard, self.batches))
+
+    def describe_kernels(self) -> list[str]:
+        """Says which kernels a step has, and why if a faster one was passed over."""
+        traced = self._program.executables.trace_step(frozenset())
+        choices = list_choices(traced.jaxpr.jaxpr)
+        texts = (
+            f"{x.operation.name}: {x.implementation.name}"
+            + f", since {x.reason}" * bool(x.reason)
+            for x in choices
+        )
+        return list(dict.fromkeys(texts))
 
     def read_weights(self) -> dict[str, Any]:
         """Returns the weights, by their paths with dots."""

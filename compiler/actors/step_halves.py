@@ -31,8 +31,8 @@ from diamond.compiler.actors.split_jaxpr import (
 from diamond.compiler.actors.subprogram_turns import SubprogramTurns, locate_layers
 from diamond.compiler.backend.compat import dce_jaxpr, promise_manual_devices
 from diamond.compiler.exchange.contract import Tree
-from diamond.compiler.kernels.attention.case import declare_derivatives
 from diamond.compiler.kernels.compiling import compile_on_call
+from diamond.compiler.kernels.derivatives import declare_derivatives
 from diamond.compiler.parallelism.padding import find_padded_shape
 from diamond.compiler.passes.count_memory import list_gradient_tensors
 from diamond.compiler.plan import Plan

@@ -1,8 +1,8 @@
 """Tries a kernel on a device before a program uses it.
 
 A kernel depends on the versions of drivers and libraries, and on limits of the device
-that no table here could list. So it first runs once on a local device, with the
-program's shapes, and must give what defines its operation.
+that no table here could list. So it first runs once on a local device, with the sizes
+of its case, and must give what defines its operation.
 """
 
 import warnings

@@ -52,12 +52,18 @@ def _is_notable(choice: Choice) -> bool:
 
 
 def describe_slow_kernel(choices: Sequence[Choice]) -> str:
-    """Returns a warning if an accelerator gets a slow implementation, or else ""."""
+    """Returns a warning of a slow row, or of one that was asked for in vain."""
     for choice in choices:
+        operation, reason = choice.operation, choice.reason
         # A trial that fails has already given its own warning.
-        if choice.implementation.is_slow and TRIAL_FAILS not in choice.reason:
-            name = choice.operation.name
-            return f"{name} is slow ({choice.describe()}), since {choice.reason}"
+        if not reason or TRIAL_FAILS in reason:
+            continue
+        if choice.implementation.is_slow:
+            return f"{operation.name} is slow ({choice.describe()}), since {reason}"
+        # Above the default, a row is passed over with a reason only if it is wanted.
+        if choice.implementation is operation.settings[operation.default]:
+            setting = f"{operation.variable}={operation.read_setting()}"
+            return f"{setting} has no effect ({choice.describe()}), since {reason}"
     return ""
 
 

@@ -30,7 +30,7 @@ from diamond.compiler.backend.folding import (
     shard_map,
 )
 from diamond.compiler.exchange.contract import Tree
-from diamond.compiler.kernels.attention.case import declare_derivatives
+from diamond.compiler.kernels.derivatives import declare_derivatives
 from diamond.compiler.parallelism.padding import Padding, find_padding
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.plan import Plan, find_strategy_axis

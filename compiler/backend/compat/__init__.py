@@ -46,6 +46,9 @@ from diamond.compiler.backend.compat.kernels import (
     make_splash_kernel as make_splash_kernel,
 )
 from diamond.compiler.backend.compat.kernels import (
+    read_cuda_version as read_cuda_version,
+)
+from diamond.compiler.backend.compat.kernels import (
     read_cudnn_version as read_cudnn_version,
 )
 from diamond.compiler.backend.compat.meshes import (

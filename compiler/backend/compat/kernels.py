@@ -62,6 +62,12 @@ def read_cudnn_version() -> int:
     return int(versions.cudnn_get_version()) if versions else 0
 
 
+def read_cuda_version() -> int:
+    """Returns the version of CUDA, as 13030 for 13.3, or 0 without JAX's plugin."""
+    versions = get_private("cuda_versions")
+    return int(versions.cuda_runtime_get_version()) if versions else 0
+
+
 def call_cudnn_attention(
     arrays: Sequence[jax.Array],
     segments: Sequence[jax.Array] | None,

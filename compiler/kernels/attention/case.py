@@ -1,20 +1,18 @@
 """Describes a call of attention, and makes up a trial of the same shapes."""
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import numpy as np
 
 from diamond.compiler.kernels.attention.blockwise import blockwise_attention
+from diamond.compiler.kernels.derivatives import needs_second_derivative
 from diamond.compiler.kernels.operation import Trial
 from diamond.compiler.kernels.trial import draw_arrays
 
 # Has the arguments and the result of `whole_attention`.
 Attend = Callable[..., jax.Array]
-# JAX keys its cached traces by this context, which it would not do for a `ContextVar`.
-_has_own_derivatives = jax.make_user_context(False)
 
 
 class AttentionCase(NamedTuple):
@@ -44,17 +42,6 @@ class AttentionCase(NamedTuple):
         return 2 * self.num_examples * self.num_heads * num_pairs * self.head_dim
 
 
-@contextmanager
-def declare_derivatives(has_own_derivatives: bool) -> Iterator[None]:
-    """Says whether the loss that is traced here takes a derivative itself.
-
-    Such a loss, as one with a gradient penalty, needs the second derivative of
-    attention. The kernels have none, so it gets no kernel.
-    """
-    with _has_own_derivatives(has_own_derivatives):
-        yield
-
-
 def make_case(
     q: jax.Array,
     k: jax.Array,
@@ -73,7 +60,7 @@ def make_case(
         has_documents=document_ids is not None,
         window=window,
         is_bf16=all(x.dtype.name == "bfloat16" for x in (q, k, v)),
-        has_second_derivative=_has_own_derivatives.value,
+        has_second_derivative=needs_second_derivative(),
     )
 
 

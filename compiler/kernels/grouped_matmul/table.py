@@ -15,8 +15,9 @@ import jax
 import jax.numpy as jnp
 import numpy as np
 
-from diamond.compiler.backend.compat import read_cudnn_version
+from diamond.compiler.backend.compat import read_cuda_version, read_cudnn_version
 from diamond.compiler.kernels.choice import choose, record_choice
+from diamond.compiler.kernels.derivatives import needs_second_derivative
 from diamond.compiler.kernels.devices import BLACKWELL, HOPPER, find_capability
 from diamond.compiler.kernels.grouped_matmul.ragged import sort_without_padding
 from diamond.compiler.kernels.grouped_matmul.rows import ExpertRows, multiply_plainly
@@ -26,7 +27,8 @@ from diamond.compiler.kernels.quantized_matmul.linear import Kernel
 from diamond.compiler.kernels.quantized_matmul.packing import Packed
 from diamond.compiler.kernels.trial import draw_arrays
 
-_MIN_RAGGED_CUDNN = 9_24_00
+# With older libraries, XLA computes a dense product, which a trial would find right.
+_MIN_RAGGED_CUDNN, _MIN_RAGGED_CUDA = 9_24_00, 13_03_0
 # The definition copies a kernel for each row, so a trial checks only so many.
 _TRIAL_ROWS = 16
 
@@ -39,6 +41,7 @@ class ExpertCase(NamedTuple):
     num_inputs: int
     num_outputs: int
     is_bf16: bool = True
+    has_second_derivative: bool = False
 
     def describe(self) -> str:
         """Names the call by its shape."""
@@ -46,7 +49,11 @@ class ExpertCase(NamedTuple):
 
 
 def sort_by_expert(
-    choices: jax.Array, kernels: Kernel, max_choices: int | None = None
+    choices: jax.Array,
+    kernels: Kernel,
+    max_choices: int | None = None,
+    *,
+    transposed: bool = False,
 ) -> ExpertRows:
     """Like `sort_into_tiles`, in the layout of the fastest product for these kernels.
 
@@ -54,17 +61,20 @@ def sort_by_expert(
         choices: The experts that each token has selected, `int[T, k]`.
         kernels: Those of the first product, `[E, m, *n]`. Only their form is read.
         max_choices: As for `sort_into_tiles`.
+        transposed: Whether the kernels are `[E, n, m]` instead.
 
     Raises:
         ValueError: If `DIAMOND_EXPERTS` has an unknown value.
     """
     num_experts, num_inputs, *outputs = kernels.shape
+    num_outputs = math.prod(outputs)
     case = ExpertCase(
         num_choices=max_choices or choices.size,
         num_experts=num_experts,
-        num_inputs=num_inputs,
-        num_outputs=math.prod(outputs),
+        num_inputs=num_outputs if transposed else num_inputs,
+        num_outputs=num_inputs if transposed else num_outputs,
         is_bf16=kernels.dtype == jnp.bfloat16 and not isinstance(kernels, Packed),
+        has_second_derivative=needs_second_derivative(),
     )
     choice = choose(EXPERTS, case)
     rows: ExpertRows = choice.implementation.function(choices, num_experts, max_choices)
@@ -79,22 +89,32 @@ def sort_by_expert(
 def _find_ragged_obstacle(case: ExpertCase, kind: str) -> str:
     if find_capability(kind) not in (HOPPER, BLACKWELL):
         return "cuDNN's grouped product needs an H100, H200 or B200"
+    if case.has_second_derivative:
+        return "the loss takes a derivative, and a kernel has no second one"
     return "" if case.is_bf16 else "cuDNN's grouped product needs weights in bf16"
 
 
 def _find_ragged_objection(case: ExpertCase, device: jax.Device | None) -> str:
-    if device is not None and 0 < read_cudnn_version() < _MIN_RAGGED_CUDNN:
-        return "the grouped product needs cuDNN 9.24: upgrade `nvidia-cudnn-cu13`"
+    if device is None:
+        return ""
+    if (
+        read_cudnn_version() < _MIN_RAGGED_CUDNN
+        or read_cuda_version() < _MIN_RAGGED_CUDA
+    ):
+        return "cuDNN's grouped product needs cuDNN 9.24 and CUDA 13.3"
     return ""
 
 
 def _make_trial(sort: Callable[..., ExpertRows], case: ExpertCase) -> Trial:
     """Compares the last rows' outputs, and the gradients that they cause."""
-    count, num_experts, m, n, _ = case
+    count, num_experts, m, n, *_ = case
 
     def multiply(x: jax.Array, kernels: jax.Array, choices: jax.Array) -> jax.Array:
-        rows = sort(choices, num_experts)
-        return rows.combine(rows.multiply(rows.dispatch(x), kernels))[-_TRIAL_ROWS:]
+        rows = sort(choices, num_experts, count)
+        # An unused row may hold anything, which must reach no result.
+        is_used = rows.owners[:, None] < num_experts
+        inputs = jnp.where(is_used, rows.dispatch(x), jnp.nan)
+        return rows.combine(rows.multiply(inputs, kernels))[-_TRIAL_ROWS:]
 
     def define(x: jax.Array, kernels: jax.Array, choices: jax.Array) -> jax.Array:
         return multiply_plainly(x[-_TRIAL_ROWS:], kernels, choices[-_TRIAL_ROWS:])
@@ -111,7 +131,10 @@ def _make_trial(sort: Callable[..., ExpertRows], case: ExpertCase) -> Trial:
 
     # The loads are uneven, and the last expert has none unless it is the only one.
     shares = np.random.default_rng(0).random((count, 1)) ** 2
-    return Trial(compute, [(shares * (num_experts - 1)).astype(np.int32)])
+    choices = (shares * (num_experts - 1)).astype(np.int32)
+    # Under `expert`, some choices are for other devices, and leave their rows unused.
+    choices[: max(0, count - _TRIAL_ROWS) // 5] = num_experts
+    return Trial(compute, [choices])
 
 
 _RAGGED = Implementation(

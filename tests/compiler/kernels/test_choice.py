@@ -14,7 +14,10 @@ from diamond.compiler.kernels.grouped_matmul.table import EXPERTS, ExpertCase
 from diamond.compiler.kernels.quantized_matmul.table import PRODUCTS, ProductCase
 from diamond.compiler.kernels.tables import OPERATIONS
 from diamond.compiler.kernels.trial import try_kernel
-from diamond.compiler.program.kernel_choices import describe_kernels
+from diamond.compiler.program.kernel_choices import (
+    describe_kernels,
+    describe_slow_kernel,
+)
 
 H100, A100 = "NVIDIA H100", "NVIDIA A100"
 LONG = LossCase(2, 2048, 100, is_sharded=False, has_trained_tokens=False)
@@ -62,6 +65,7 @@ def test_a_row_above_the_default_needs_its_setting(choose, operation, case, sett
         "",
     )
     assert asked.implementation.name == setting
+    assert describe_slow_kernel([usual, asked]) == ""
     assert describe_kernels([asked, asked]) == f"{operation.name}\n  {asked.describe()}"
     with pytest.raises(ValueError, match=f"is 'on': set it to .* or `{setting}`"):
         choose(operation, case, "on")
@@ -76,6 +80,7 @@ def test_a_row_above_the_default_needs_its_setting(choose, operation, case, sett
         (EXPERTS, MIXTURE, A100, "needs an H100"),
         (EXPERTS, MIXTURE, None, "XLA divides"),
         (EXPERTS, MIXTURE._replace(is_bf16=False), H100, "weights in bf16"),
+        (EXPERTS, MIXTURE._replace(has_second_derivative=True), H100, "a derivative"),
         (PRODUCTS, FP8._replace(format="int8"), H100, "a scale for each row"),
     ],
 )
@@ -85,6 +90,22 @@ def test_a_row_that_was_asked_for_says_why_it_is_not_used(
     chosen = choose(operation, case, operation.implementations[0].name, kind)
     assert chosen.implementation.name == operation.default
     assert reason in describe_kernels([chosen])
+    assert describe_slow_kernel([chosen]).startswith(f"{operation.variable}=")
+
+
+@pytest.mark.parametrize(
+    ("cudnn", "cuda", "is_enough"),
+    [(92400, 13030, True), (92399, 13030, False), (92400, 13020, False)],
+)
+def test_the_grouped_product_needs_recent_libraries(
+    monkeypatch, cudnn, cuda, is_enough
+):
+    versions = SimpleNamespace(
+        cudnn_get_version=lambda: cudnn, cuda_runtime_get_version=lambda: cuda
+    )
+    monkeypatch.setattr("jax._src.lib.cuda_versions", versions)
+    objection = EXPERTS.settings["ragged"].find_objection(MIXTURE, jax.devices()[0])
+    assert bool(objection) != is_enough
 
 
 @pytest.mark.parametrize(("other_rank", "name"), [(0, "one_pass"), (1, "blockwise")])
@@ -102,8 +123,8 @@ def test_hosts_take_the_last_of_their_rows(choose, monkeypatch, other_rank, name
     assert clear_caches.called == ("process 1" in chosen.reason) == bool(other_rank)
 
 
-def sort_wrongly(choices, num_experts):
-    return sort_without_padding(choices + 1, num_experts)
+def sort_wrongly(choices, *counts):
+    return sort_without_padding(choices + 1, *counts)
 
 
 def multiply_wrongly(rounding, left, right, numbers):

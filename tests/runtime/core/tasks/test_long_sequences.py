@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -10,7 +11,7 @@ import optax
 import pytest
 
 from diamond.compiler.kernels.choice import find_choice
-from diamond.compiler.kernels.cross_entropy import table
+from diamond.compiler.kernels.cross_entropy import one_pass, table
 from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
 from diamond.compiler.kernels.token_blocks import MAX_BLOCK_TOKENS
 from diamond.compiler.program.build import build_program
@@ -109,8 +110,10 @@ def test_the_loss_in_one_pass_trains_alike(name, monkeypatch) -> None:
     with jax.enable_x64(True):
         expected = _train(ONE_PASS_SCHEMES[name])
         monkeypatch.setenv("DIAMOND_LOSS", "one_pass")
-        with blocks_of(3):
+        spy = mock.patch.object(one_pass, "mark_trained", wraps=one_pass.mark_trained)
+        with blocks_of(3), spy as forward_rule:
             _assert_close(_train(ONE_PASS_SCHEMES[name]), expected)
+    assert forward_rule.called == ("chip" not in ONE_PASS_SCHEMES[name].mesh)
 
 
 @pytest.mark.fast_cases("trained", "frozen")

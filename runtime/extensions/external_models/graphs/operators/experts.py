@@ -26,7 +26,7 @@ def _apply_experts(
         bias: `[experts, out]`, if the layer has one.
         inputs_first: Whether each matrix is the transpose of PyTorch's usual layout.
     """
-    tiles = sort_by_expert(experts[:, None], weight)
+    tiles = sort_by_expert(experts[:, None], weight, transposed=not inputs_first)
     y = tiles.multiply(tiles.dispatch(x), weight, transposed=not inputs_first)
     if bias is not None:
         y += tiles.select(bias)
