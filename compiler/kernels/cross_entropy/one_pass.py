@@ -79,7 +79,7 @@ def score_in_one_pass(logits: FactoredLogits, score: Score, batch: Any) -> Any:
     [targets] = classes
     with label("does", "head"):
         value = _score_blocks(head, score_sums, products, targets, batch)
-    return tree.unflatten([value, *leaves[1:]])
+    return jax.tree.unflatten(tree, [value, *leaves[1:]])
 
 
 def _make_zero_sums(targets: jax.Array, products: list[Factors]) -> LogitSums:

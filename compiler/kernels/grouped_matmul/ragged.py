@@ -39,15 +39,13 @@ def sort_without_padding(
 
 # JAX cannot map a grouped product over only some of its operands, so each of the three
 # products is mapped by a loop.
-@sequential_vmap
-def _run_product(rows: jax.Array, kernels: jax.Array, loads: jax.Array) -> jax.Array:
-    return jax.lax.ragged_dot(rows, kernels, loads)
-
-
-@sequential_vmap
-def _sum_by_expert(rows: jax.Array, d_out: jax.Array, loads: jax.Array) -> jax.Array:
-    dims = jax.lax.RaggedDotDimensionNumbers((([0], [0]), ([], [])), [0], [])
-    return jax.lax.ragged_dot_general(rows, d_out, loads, dims)
+_run_product = sequential_vmap(lambda *operands: jax.lax.ragged_dot(*operands))
+_OVER_ROWS = jax.lax.RaggedDotDimensionNumbers((([0], [0]), ([], [])), [0], [])
+_sum_by_expert = sequential_vmap(
+    lambda rows, d_out, loads: jax.lax.ragged_dot_general(
+        rows, d_out, loads, _OVER_ROWS
+    )
+)
 
 
 @custom_vjp

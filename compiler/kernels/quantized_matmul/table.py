@@ -64,7 +64,8 @@ def _find_tensor_obstacle(case: ProductCase, kind: str) -> str:
 def _make_trial(multiply: Callable[..., jax.Array], case: ProductCase) -> Trial:
     def compute(_: None) -> list[tuple[jax.Array, jax.Array]]:
         left, right = draw_arrays(*[(_TRIAL_SIDE, case.num_terms)] * 2)
-        arguments = Rounding(case.format), left, right, (([1], [1]), ([], []))
+        numbers = ((1,), (1,)), ((), ())
+        arguments = Rounding(case.format), left, right, numbers
         return [(multiply(*arguments), dot_in_eight_bits(*arguments))]
 
     return Trial(compute)
