@@ -125,6 +125,7 @@ def test_the_gate_follows_new_branches_per_second():
         "shared": measure(40, 1000, 5000),
         "a.py::cheap": measure(0.1, 100),
         "a.py::cheap but slow": measure(0.1, 0, is_slow=True),
+        "a.py::checks the same": measure(0.6, 100),
         "a.py::efficient": measure(3, 100, 400),
         "a.py::the same later": measure(4, 100, 400),
         "a.py::few": measure(2, 400, 440),
@@ -141,6 +142,7 @@ def test_the_gate_follows_new_branches_per_second():
     assert [case for case in tiers if tiers[case] == "fast"] == ["a.py::cheap"]
     assert {case for case in tiers if tiers[case] == "gate"} == {
         "a.py::cheap but slow",
+        "a.py::checks the same",
         "a.py::efficient",
         "a.py::few of the core",
         "a.py::uses[1]",

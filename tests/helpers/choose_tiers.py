@@ -6,7 +6,7 @@ keep their tier.
 """
 
 import heapq
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Mapping
 
 from tests.helpers.changes import ROOT
@@ -15,7 +15,7 @@ from tests.helpers.tiers import TIERS, get_file, read_tiers
 
 FAST_SECONDS = 0.25  # This includes the cost of measuring.
 # With a lower rate, the gate catches more and takes longer.
-MIN_GAIN_PER_SECOND = 55.0
+MIN_GAIN_PER_SECOND = 60.0
 # The first case of a function brings assertions of its own.
 FUNCTION_GAIN = 25.0
 # A fault in these folders gives wrong weights or loses work, and may show nothing else.
@@ -39,32 +39,34 @@ def _weigh(path: str) -> int:
     return CORE_WEIGHT if path.startswith(CORE) else 1
 
 
+def _get_function(case: str) -> str:
+    return case.partition("[")[0]
+
+
 class _Gate:
     """The cases that have been chosen so far, and what another one would add."""
 
     def __init__(self, measured: Mapping[str, Measurement]) -> None:
         self._measured = measured
-        self._taken: defaultdict[str, set[str]] = defaultdict(set)  # by file of tests
-        self._num_files: Counter[str] = Counter()  # by branch
-        self._functions: set[str] = set()
+        self._taken: dict[str, set[str]] = {}  # by test function
+        self._num_functions: Counter[str] = Counter()  # by branch
         self._fixtures: set[str] = set()
 
     def add(self, case: str) -> None:
         new = self._list_new(case)
-        self._num_files.update(new)
-        self._taken[get_file(case)] |= new
-        self._functions.add(case.partition("[")[0])
+        self._num_functions.update(new)
+        self._taken.setdefault(_get_function(case), set()).update(new)
         self._fixtures.update(self._measured[case].fixtures)
 
     def rate(self, case: str) -> float:
         """Returns the gain per second."""
         # A test may take a branch without checking it, so a branch still counts in a
-        # second file of tests, and a little in the next ones.
+        # second test function, and a little in the next ones.
         gain = sum(
-            _weigh(branch) / (1 + self._num_files[branch]) ** 2
+            _weigh(branch) / (1 + self._num_functions[branch]) ** 2
             for branch in self._list_new(case)
         )
-        if case.partition("[")[0] not in self._functions:
+        if _get_function(case) not in self._taken:
             gain += FUNCTION_GAIN * _weigh(case.removeprefix("tests/"))
         parts = {case, *self._measured[case].fixtures} - self._fixtures
         return gain / sum((self._measured[x].seconds for x in parts), start=0.01)
@@ -72,7 +74,7 @@ class _Gate:
     def _list_new(self, case: str) -> set[str]:
         parts = (case, *self._measured[case].fixtures)
         branches = set().union(*(self._measured[x].branches for x in parts))
-        return branches - self._taken[get_file(case)]
+        return branches.difference(self._taken.get(_get_function(case), ()))
 
 
 def choose_tiers(measured: Mapping[str, Measurement]) -> dict[str, str]:

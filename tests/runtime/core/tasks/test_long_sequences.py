@@ -113,7 +113,8 @@ def test_the_loss_in_one_pass_trains_alike(name, monkeypatch) -> None:
         spy = mock.patch.object(one_pass, "mark_trained", wraps=one_pass.mark_trained)
         with blocks_of(3), spy as forward_rule:
             _assert_close(_train(ONE_PASS_SCHEMES[name]), expected)
-    assert forward_rule.called == ("chip" not in ONE_PASS_SCHEMES[name].mesh)
+    axes = {axis.name for axis in ONE_PASS_SCHEMES[name].mesh}
+    assert forward_rule.called == ("chip" not in axes)
 
 
 @pytest.mark.fast_cases("trained", "frozen")
