@@ -21,7 +21,7 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.emit import emit_scheme
 from diamond.dsl.vocabulary import Best, Scheme
-from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.assembly.estimates.calibration import assume_machine
 from diamond.runtime.assembly.run_storage import read_configs_from
 from diamond.runtime.base.console.user_warnings import warn_user
 from diamond.runtime.base.storage.files import to_local_path
@@ -207,7 +207,7 @@ def compare(
             num_seeds=seeds,
             log=ComparisonLog(log) if log and not peers.rank else None,
         )
-        cells = grid.inspect(trainer, find_machine, root=root)
+        cells = grid.inspect(trainer, assume_machine, root=root)
         if to is None:
             results = grid.train_equal_steps(cells, trainer, seeds)
         else:

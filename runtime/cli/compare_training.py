@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from diamond.compiler.cost.machine import Engine
-from diamond.runtime.assembly.estimates.calibration import find_machine
+from diamond.runtime.assembly.estimates.calibration import assume_machine
 from diamond.runtime.base.storage.files import find_cache_directory
 from diamond.runtime.cli.output import print_json, print_note
 from diamond.runtime.cli.process import join_hosts
@@ -84,7 +84,7 @@ def compare_training(
         # The processes must agree on what they train, and only the first one writes.
         needs_evaluations=peers.run_on_first(lambda: csv_path is not None),
     )
-    cells = grid.inspect(trainer, find_machine, root=data_root, engine=engine)
+    cells = grid.inspect(trainer, assume_machine, root=data_root, engine=engine)
     if path := journal.prepare():
         print_note(f"finished trials are kept in {path}: repeat the command to resume")
     train = grid.train_equal_steps if loader.steps else grid.train_to_target

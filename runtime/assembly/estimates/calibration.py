@@ -30,6 +30,8 @@ from diamond.runtime.gpus import count_usable_bytes, read_gpu_share
 _VERSION = 3
 _MAX_FILE_BYTES = 4096
 _RATES = ("memory", "product_flops", "bandwidth", "coding_rate", "core_share")
+# On a busy machine, speeds that are timed for so long vary by a tenth.
+_BRIEF_SECONDS = 1.0
 # Keeps the figures of one process alike if the cache is read-only.
 _UNSAVED: dict[Path, Machine] = {}
 
@@ -53,6 +55,21 @@ def find_machine(
         return machine
     path = find_cache_file(precision, machine, step.plan.work)
     return _recall(path, lambda: step.measure(machine), "a step on this machine", note)
+
+
+def assume_machine(scheme: Scheme, note: LogFn = no_log) -> Machine:
+    """Like `find_machine`, but takes this machine for a scheme without a `device`.
+
+    Nobody has asked for its speeds then, so it is timed only briefly, unless they are
+    known already. `measured` never takes those rougher figures.
+    """
+    precision = scheme.train.precision
+    if known := find_machine(scheme, note) or _read_machine(find_cache_file(precision)):
+        return known
+    path = find_cache_file(precision, _BRIEF_SECONDS)
+    return _recall(
+        path, lambda: measure_machine(precision, _BRIEF_SECONDS), "this machine", note
+    )
 
 
 def _recall(

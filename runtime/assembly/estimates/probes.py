@@ -51,15 +51,17 @@ CODED_VALUES = 2**19
 SECONDS, _TURN_SECONDS = 6.0, 0.04
 
 
-def measure_machine(precision: str) -> Machine:
-    """Returns the speeds of JAX's first local device."""
+def measure_machine(precision: str, duration: float | None = None) -> Machine:
+    """Returns the speeds of JAX's first local device. See `time_probes`."""
     device = jax.local_devices()[0]
     if device.platform != "cpu":
-        return measure_accelerator(device, precision)
+        return measure_accelerator(device, precision, seconds=duration)
     probes, counts = zip(
         *(_prepare_training(m, precision) for m in _MODELS), strict=True
     )
-    (*seconds, coding_seconds), busy_cores = time_probes([*probes, prepare_coding()])
+    (*seconds, coding_seconds), busy_cores = time_probes(
+        [*probes, prepare_coding()], duration
+    )
     per_flop, per_byte, per_step = fit_prices(counts, seconds)
     return Machine(
         MEASURED,

@@ -46,7 +46,7 @@ from diamond.runtime.tools.comparison.variants import (
     never_exchanges,
 )
 
-FindMachine = Callable[[Scheme, LogFn], Machine | None]
+FindMachine = Callable[[Scheme, LogFn], Machine]
 
 
 class Cell(NamedTuple):
@@ -168,7 +168,7 @@ class Grid:
 
         Args:
             trainer: Opens their data and models.
-            find_machine: Returns the speeds of a scheme's `device`.
+            find_machine: Returns a scheme's speeds, even without a `device`.
             root: Where the schemes' paths begin, or None for each file's folder.
             engine: What the times of all variants are for.
         """
@@ -179,8 +179,10 @@ class Grid:
             try:
                 candidates = self._open_candidates(variant, label, trainer, root)
                 machines = {
-                    setting: _share_machine(candidate.scheme, trainer, find_machine)
-                    for setting, candidate in candidates.items()
+                    setting: _share_machine(loaded.scheme, trainer, find_machine)
+                    for setting, loaded in zip(
+                        self._settings, self._loaded[variant], strict=True
+                    )
                 }
                 entry = Entry(candidates, machines, engine)
                 for setting in candidates:
@@ -309,7 +311,6 @@ def _share_machine(
         with keep_precision():
             set_precision(scheme.train.precision)
             machine = find_machine(scheme, trainer.note)
-        assert machine is not None
         return asdict(machine)
 
     return Machine(**trainer.peers.run_on_first(find_speeds))

@@ -15,7 +15,11 @@ from diamond.dsl.diagnostics.source import Source
 from diamond.dsl.load import load_text
 from diamond.dsl.vocabulary import Scheme, Train
 from diamond.runtime.assembly.estimates import calibration, probes
-from diamond.runtime.assembly.estimates.calibration import find_cache_file, find_machine
+from diamond.runtime.assembly.estimates.calibration import (
+    assume_machine,
+    find_cache_file,
+    find_machine,
+)
 from diamond.runtime.assembly.estimates.own_step import find_own_step
 from diamond.runtime.assembly.session import open_session
 from diamond.runtime.tools.autoconfig.goals import Goal
@@ -31,7 +35,7 @@ def measurements(monkeypatch, tmp_path):
     calls = []
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(
-        calibration, "measure_machine", lambda each: calls.append(each) or MACHINE
+        calibration, "measure_machine", lambda each, *_: calls.append(each) or MACHINE
     )
     return calls
 
@@ -40,6 +44,21 @@ def test_only_measured_is_measured(measurements):
     assert find_machine(Scheme("any")) is None
     assert find_machine(Scheme("gpu", device="a100")).platform == "gpu"
     assert not measurements
+
+
+def test_a_machine_that_is_only_assumed_is_timed_briefly(measurements, monkeypatch):
+    rough = replace(MACHINE, bandwidth=1e9)
+    monkeypatch.setattr(
+        calibration,
+        "measure_machine",
+        lambda _, duration=None: (
+            measurements.append(duration) or (rough if duration else MACHINE)
+        ),
+    )
+    assert assume_machine(Scheme("gpu", device="a100")).platform == "gpu"
+    assert assume_machine(Scheme("any")) == assume_machine(Scheme("any")) == rough
+    assert assume_machine(MEASURED) == assume_machine(Scheme("any")) == MACHINE
+    assert measurements == [1.0, None]
 
 
 def test_a_machine_is_measured_once_for_each_precision_and_version(
