@@ -88,6 +88,14 @@ def make_readme_row(folder: Path, other: Path) -> Row:
     return _against_checkout([*COMMAND, "compare", scheme, *options], other)
 
 
+def make_no_hardware_row(folder: Path, other: Path) -> Row:
+    """The same without `hardware`, for which `compare` times this machine."""
+    text = (ROOT / "examples/compare/workers.diamond").read_text(encoding="utf-8")
+    (scheme := folder / "workers.diamond").write_text(text.partition("\nhardware")[0])
+    options = "--try=replicas.worker=ddp,fedavg,sgp", "--steps=100"
+    return _against_checkout([*COMMAND, "compare", scheme, *options], other)
+
+
 def make_grid_row(folder: Path, other: Path) -> Row:
     """Three methods, three rates and three seeds, through `diamond.compare`."""
     scheme = WORKERS.format(width=64, batch=64, rate=0.5, steps=300, workers=4)
@@ -165,6 +173,7 @@ def make_blocks_row(folder: Path, other: Path) -> Row:
 # Each function gets an empty folder for its files, and the other checkout.
 ROWS = {
     "readme": make_readme_row,
+    "no_hardware": make_no_hardware_row,
     "grid": make_grid_row,
     "replicas": make_replicas_row,
     "explain": make_explain_row,
