@@ -12,7 +12,7 @@ from jax.sharding import Mesh, PartitionSpec
 import diamond
 from diamond.compiler.actors.axis_analysis import inline_calls
 from diamond.compiler.actors.split_jaxpr import SplitJaxpr
-from diamond.compiler.backend import compat
+from diamond.compiler.kernels import compiling
 from diamond.compiler.step import replica_gradient
 from diamond.dsl.vocabulary import Local, NoCompression
 from tests.compiler.actors.test_island import STEPS, train_islands
@@ -92,13 +92,13 @@ def test_a_collective_in_a_loop_is_refused_by_the_name_of_the_loop():
 
 
 def test_an_island_s_convolutions_are_lowered_as_those_of_a_mesh(monkeypatch):
-    seen, convolve = [], compat.lowering.convolve
+    seen, convolve = [], compiling.convolve
 
     def note_and_convolve(*arguments, **options):
         seen.append(arguments)
         return convolve(*arguments, **options)
 
-    monkeypatch.setattr(compat.lowering, "convolve", note_and_convolve)
+    monkeypatch.setattr(compiling, "convolve", note_and_convolve)
     x = np.array([0, 1, 0], np.float32)
     run = split(lambda x: jnp.convolve(x, x, "same"), x)
     for scale in (1, 3):
