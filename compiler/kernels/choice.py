@@ -50,7 +50,7 @@ class Choice(NamedTuple):
     kind: str | None = None
 
     @property
-    def rank(self) -> int:
+    def position(self) -> int:
         """The index of the row."""
         return self.operation.implementations.index(self.implementation)
 
@@ -157,13 +157,13 @@ def agree_on_kernels(choices: Sequence[Choice], mesh: Mesh) -> None:
     ]
     # The maximum of these numbers has both the last row, and a process that needs it.
     count = jax.process_count()
-    votes = _find_maxima(mesh, [x.rank * count + jax.process_index() for x in own])
+    votes = _find_maxima(mesh, [x.position * count + jax.process_index() for x in own])
     for vote, choice in sorted(zip(votes, own, strict=True), key=lambda pair: pair[0]):
-        rank, process = divmod(vote, count)
+        position, process = divmod(vote, count)
         others = f"process {process} cannot use the fused kernel, and says why"
         _agreed[_make_agreement_key(choice)] = choice._replace(
-            implementation=choice.operation.implementations[rank],
-            reason=choice.reason if choice.rank == rank else others,
+            implementation=choice.operation.implementations[position],
+            reason=choice.reason if choice.position == position else others,
         )
     now = (_follow_agreement(_choose_alone(*call, None)) for call in calls)
     if not set(choices).issuperset(now):
@@ -172,7 +172,11 @@ def agree_on_kernels(choices: Sequence[Choice], mesh: Mesh) -> None:
 
 def _follow_agreement(choice: Choice) -> Choice:
     agreed = _agreed.get(_make_agreement_key(choice), choice)
-    return agreed._replace(case=choice.case) if agreed.rank > choice.rank else choice
+    return (
+        agreed._replace(case=choice.case)
+        if agreed.position > choice.position
+        else choice
+    )
 
 
 def _make_agreement_key(choice: Choice) -> tuple[Any, ...]:

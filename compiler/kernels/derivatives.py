@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import jax
 
+NO_SECOND_DERIVATIVE = "the loss takes a derivative, and a kernel has no second one"
 # JAX keys its cached traces by this context, which it would not do for a `ContextVar`.
 _has_own_derivatives = jax.make_user_context(False)
 

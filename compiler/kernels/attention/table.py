@@ -18,6 +18,7 @@ from diamond.compiler.kernels.attention.cudnn import MAX_PACKED_VALUES, cudnn_at
 from diamond.compiler.kernels.attention.splash import splash_attention
 from diamond.compiler.kernels.attention.whole import whole_attention
 from diamond.compiler.kernels.choice import Choice, choose, run_choice
+from diamond.compiler.kernels.derivatives import NO_SECOND_DERIVATIVE
 from diamond.compiler.kernels.devices import AMPERE, find_capability
 from diamond.compiler.kernels.operation import Implementation, Operation
 from diamond.compiler.kernels.token_blocks import TILE_TOKENS, is_long
@@ -82,7 +83,7 @@ def _find_common_obstacle(case: AttentionCase) -> str:
     if case.num_tokens < TILE_TOKENS:
         return f"a kernel gains nothing below {TILE_TOKENS} tokens"
     if case.has_second_derivative:
-        return "the loss takes a derivative, and a kernel has no second one"
+        return NO_SECOND_DERIVATIVE
     return "" if case.is_bf16 else "the fused kernel needs `precision = bf16`"
 
 

@@ -11,7 +11,7 @@ import jax.numpy as jnp
 from jax.custom_batching import sequential_vmap
 from jax.custom_derivatives import custom_vjp
 
-from diamond.compiler.kernels.grouped_matmul.rows import ExpertRows
+from diamond.compiler.kernels.grouped_matmul.rows import ExpertRows, sort_choices
 from diamond.compiler.kernels.grouped_matmul.slots import ExpertSlots
 from diamond.compiler.kernels.quantized_matmul.linear import Kernel, widen
 
@@ -22,17 +22,15 @@ def sort_without_padding(
     """Like `sort_into_tiles`. A product leaves any unused rows undefined."""
     experts = jnp.asarray(choices, jnp.int32).ravel()
     count, places = max_choices or len(experts), jnp.arange(len(experts), dtype="int32")
-    loads = jnp.zeros(num_experts, jnp.int32).at[experts].add(1, mode="drop")
-    owners, order = jax.lax.sort((experts, places), num_keys=1)
+    loads, owners, order = sort_choices(experts, num_experts)
     is_used = owners < num_experts
     rows = jnp.zeros_like(experts).at[order].set(jnp.where(is_used, places, count))
     choice_in_row = jnp.where(is_used, order, len(experts))[:count]
     slots = ExpertSlots(rows.reshape(choices.shape), choice_in_row, capacity=1)
 
     def multiply(rows: jax.Array, kernels: Kernel, transposed: bool) -> jax.Array:
-        return _multiply(
-            rows, widen(kernels).mT if transposed else widen(kernels), loads
-        )
+        values = widen(kernels)
+        return _multiply(rows, values.mT if transposed else values, loads)
 
     return ExpertRows(slots, owners[:count], count, multiply)
 

@@ -67,6 +67,16 @@ class ExpertRows(NamedTuple):
         return self.slots.add_up(rows)
 
 
+def sort_choices(experts: jax.Array, num_experts: int) -> tuple[jax.Array, ...]:
+    """Returns each expert's load, the sorted choices, and where each of those was.
+
+    An expert's choices keep their order. Those of no expert come last, and are no load.
+    """
+    loads = jnp.zeros(num_experts, jnp.int32).at[experts].add(1, mode="drop")
+    places = jnp.arange(len(experts), dtype=jnp.int32)
+    return loads, *jax.lax.sort((experts, places), num_keys=1)
+
+
 def multiply_plainly(x: jax.Array, kernels: jax.Array, choices: jax.Array) -> jax.Array:
     """Defines what `dispatch`, `multiply` and `combine` compute together.
 

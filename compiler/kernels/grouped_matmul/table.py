@@ -17,7 +17,10 @@ import numpy as np
 
 from diamond.compiler.backend.compat import read_cuda_version, read_cudnn_version
 from diamond.compiler.kernels.choice import choose, record_choice
-from diamond.compiler.kernels.derivatives import needs_second_derivative
+from diamond.compiler.kernels.derivatives import (
+    NO_SECOND_DERIVATIVE,
+    needs_second_derivative,
+)
 from diamond.compiler.kernels.devices import BLACKWELL, HOPPER, find_capability
 from diamond.compiler.kernels.grouped_matmul.ragged import sort_without_padding
 from diamond.compiler.kernels.grouped_matmul.rows import ExpertRows, multiply_plainly
@@ -90,7 +93,7 @@ def _find_ragged_obstacle(case: ExpertCase, kind: str) -> str:
     if find_capability(kind) not in (HOPPER, BLACKWELL):
         return "cuDNN's grouped product needs an H100, H200 or B200"
     if case.has_second_derivative:
-        return "the loss takes a derivative, and a kernel has no second one"
+        return NO_SECOND_DERIVATIVE
     return "" if case.is_bf16 else "cuDNN's grouped product needs weights in bf16"
 
 

@@ -28,7 +28,11 @@ from jax.custom_batching import sequential_vmap
 from jax.custom_derivatives import custom_vjp
 
 from diamond.compiler.backend.compat import is_traced_for_cpu
-from diamond.compiler.kernels.grouped_matmul.rows import MAX_NARROW_SIDE, ExpertRows
+from diamond.compiler.kernels.grouped_matmul.rows import (
+    MAX_NARROW_SIDE,
+    ExpertRows,
+    sort_choices,
+)
 from diamond.compiler.kernels.grouped_matmul.slots import ExpertSlots
 from diamond.compiler.kernels.quantized_matmul.linear import Kernel, widen
 from diamond.compiler.kernels.quantized_matmul.packing import Packed
@@ -107,10 +111,9 @@ def sort_into_tiles(
     count = max_choices or len(experts)
     has_primaries = count >= 2 * num_experts and not is_traced_for_cpu()
     num_tiles, size = measure_tiles(count, num_experts, has_primaries)
-    loads = jnp.zeros(num_experts, jnp.int32).at[experts].add(1, mode="drop")
+    loads, sorted_experts, order = sort_choices(experts, num_experts)
     padding = -loads % size
     places = jnp.arange(len(experts), dtype=jnp.int32)
-    sorted_experts, order = jax.lax.sort((experts, places), num_keys=1)
     # A sorted choice moves down by the padding of all earlier experts.
     shifts = jnp.cumsum(padding, dtype=jnp.int32) - padding
     rows = places + shifts[sorted_experts]
