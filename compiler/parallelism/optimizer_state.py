@@ -72,6 +72,28 @@ def label_param_arrays(state: Tree, labels: Tree, default: Any) -> Tree:
     return map_param_trees(label_subtree, state, labels, lambda _: default)
 
 
+def label_param_shaped(state: Tree, params: Tree, labels: Tree, defaults: Tree) -> Tree:
+    """Like `label_param_arrays`, for the arrays that have their parameter's shape.
+
+    Each other array, such as a mean over rows, gets its own leaf of `defaults`.
+
+    Example:
+        >>> params = {"w": jax.numpy.ones((2, 3))}
+        >>> state = params, {"w": jax.numpy.ones(3)}
+        >>> label_param_shaped(state, params, {"w": 1}, ({"w": 0}, {"w": 0}))
+        ({'w': 1}, {'w': 0})
+    """
+    leaves, treedef = jax.tree.flatten(params)
+    indices = jax.tree.unflatten(treedef, range(len(leaves)))
+    by_index = jax.tree.leaves(labels)
+
+    def label(array: Any, index: int, default: Any) -> Any:
+        is_alike = index >= 0 and array.shape == leaves[index].shape
+        return by_index[index] if is_alike else default
+
+    return jax.tree.map(label, state, label_param_arrays(state, indices, -1), defaults)
+
+
 def _matches_structure(node: Tree, params: Tree) -> bool:
     """Whether a node has the parameters' structure, except for masked nodes."""
     if _is_masked(node):

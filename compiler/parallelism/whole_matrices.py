@@ -32,10 +32,7 @@ from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.padding import resize_array
 from diamond.compiler.parallelism.sharding import list_axes_within_layers
 from diamond.compiler.plan import MeshAxis, TensorSpec
-from diamond.compiler.plan.scopes import SCOPE
-
-# Suffix of the named scope that identifies these collectives in compiled HLO.
-OPTIMIZER_SCOPE = "optimizer"
+from diamond.compiler.plan.scopes import OPTIMIZER_SCOPE, SCOPE
 
 Arrays = Mapping[str, jax.Array]  # By the path of their parameter.
 # The dims of a tensor that make a matrix's rows, and those that make its columns. Along

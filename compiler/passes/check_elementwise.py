@@ -1,10 +1,10 @@
-"""Rejects user-defined optimizers that would give different results when sharded.
+"""Tells whether a user-defined optimizer would give other results on shards.
 
-With ZeRO, tensor or pipeline parallelism, or a parameter server, each device runs the
-optimizer on its shard alone. That matches unsharded training for Adam, but silently
-changes anything that takes norms or masks by shape.
+If each device runs the optimizer on its shard alone, that matches unsharded training
+for Adam, but silently changes anything that takes norms or masks by shape. XLA then has
+to partition the update, which it cannot do for a pipeline or a parameter server.
 
-Built-in optimizers are checked against a table in `dsl.legality`. An arbitrary optax
+Built-in optimizers are looked up in a table of the vocabulary. An arbitrary optax
 transformation is instead traced on both the full and the sharded shapes. Both traces
 must be elementwise and compute the same expression.
 """
@@ -39,6 +39,17 @@ class NotElementwiseError(ValueError):
     """An optimizer is not elementwise. The message gives the reason."""
 
 
+def is_elementwise(
+    optimizer: optax.GradientTransformation, params: Any, shards: Any
+) -> bool:
+    """Returns whether `check_elementwise` accepts an optimizer."""
+    try:
+        check_elementwise(optimizer, params, shards, "")
+    except NotElementwiseError:
+        return False
+    return True
+
+
 def check_elementwise(
     optimizer: optax.GradientTransformation,
     params: Any,
@@ -61,13 +72,13 @@ def check_elementwise(
         blocks_path: Where the model has its blocks.
 
     Raises:
-        ValueError: If the optimizer is not elementwise, distinguishes parameters that
+        NotElementwiseError: If the optimizer is not, distinguishes parameters that
             are stored in one array, or behaves differently on shards.
 
     Example:
         >>> full = {"w": jax.ShapeDtypeStruct((4, 4), jax.numpy.float32)}
         >>> shard = {"w": jax.ShapeDtypeStruct((2, 4), jax.numpy.float32)}
-        >>> check_elementwise(optax.adam(0.1), full, shard, "`zero`")
+        >>> check_elementwise(optax.adam(0.1), full, shard, "`rows`")
     """
     has_server = isinstance(shards, list)
     analyzer = ElementwiseAnalyzer()
@@ -82,16 +93,15 @@ def check_elementwise(
         fingerprints = fingerprint_updates(optimizer, params, analyzer)
     except NotElementwiseError as reason:
         if not has_server and _contains_muon(optimizer, params):
-            raise ValueError(
+            raise NotElementwiseError(
                 f"{cause}, but `optax.contrib.muon` needs whole matrices: pass no "
                 "optimizer, and write `optimizer = muon(...)` in the scheme's `train`, "
                 "which puts them together"
             ) from None
-        raise ValueError(
+        raise NotElementwiseError(
             f"{cause}, but this optimizer is not elementwise: {reason}; use one that "
             "is, such as `optax.adamw`, and `clip` of `train` instead of clipping by "
-            "norm; or keep whole matrices on each device, with only `replicas` that "
-            "use `allreduce` or `gossip`"
+            "norm; or use `zero` or `tensor` without `offload`, which take any"
         ) from None
 
     # A server concatenates all parameters, and a pipeline stacks the blocks. Parameters
@@ -109,7 +119,7 @@ def check_elementwise(
         if fingerprint != fingerprints[first]:
             group = "all parameters" if has_server else "all blocks"
             alternative = "`allreduce`" if has_server else "`zero`"
-            raise ValueError(
+            raise NotElementwiseError(
                 f"{strategy} applies one update rule to {group}, but "
                 f"this optimizer treats `{first}` and `{name}` differently, by a mask "
                 f"or by labels: treat them alike, or use {alternative}"
@@ -125,7 +135,7 @@ def check_elementwise(
     ):
         traits = "names and dims" if has_server else "sizes"
         fix = "use `allreduce`" if has_server else "select by name or `ndim` instead"
-        raise ValueError(
+        raise NotElementwiseError(
             f"{cause}, but this optimizer's mask or labeling depends on the "
             f"{traits} of unsharded parameters: {fix}"
         )

@@ -194,7 +194,7 @@ def _trace_norm(plan: Plan) -> list[_Collective]:
 def _trace_optimizer(plan: Plan, task: Task, param_shapes: Any) -> list[_Collective]:
     """Returns what an optimizer sends that needs more than a device's own shards."""
     for_shards = task.optimizer_traits.for_shards
-    if for_shards is None or not any(t.cuts for t in plan.tensors):
+    if for_shards is None or plan.update_axes or not any(t.cuts for t in plan.tensors):
         return []
     optimizer = for_shards(ParamLayout(plan.axes, plan.tensors, name_layers(plan)))
     treedef = jax.tree.structure(param_shapes)

@@ -40,7 +40,7 @@ from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.compiler.parallelism.zero_gather import are_blocks_alike
 from diamond.compiler.passes.begin_plan import begin_plan
-from diamond.compiler.passes.check_elementwise import check_elementwise
+from diamond.compiler.passes.check_elementwise import check_elementwise, is_elementwise
 from diamond.compiler.passes.check_rules import check_rules
 from diamond.compiler.passes.count_collectives import count_collectives
 from diamond.compiler.passes.count_memory import count_bytes, list_stored_tensors
@@ -53,6 +53,7 @@ from diamond.compiler.plan.periods import follow_rate
 from diamond.compiler.step.clipping import with_clipping
 from diamond.compiler.step.ensembles import check_consolidation
 from diamond.compiler.step.model_variables import get_variables_init
+from diamond.compiler.step.partitioned_optimizer import partition_optimizer
 from diamond.compiler.step.privacy.private import check_private_task, make_secret_shapes
 from diamond.compiler.step.task import BatchShapes, Task, resize_batch, trace_init
 from diamond.dsl import vocabulary
@@ -69,7 +70,10 @@ from diamond.dsl.legality.timeline import iter_own_codecs, iter_phases
 from diamond.dsl.legality.training import count_batch_parts
 from diamond.dsl.vocabulary import AllReduce, Scheme, Tensor
 from diamond.dsl.vocabulary.plugins import get_setting
-from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
+from diamond.dsl.vocabulary.queries.roles import (
+    iter_active_strategies,
+    updates_by_parts,
+)
 from diamond.dsl.vocabulary.queries.traits import optimizes_at_server
 from diamond.dsl.vocabulary.registry import term_name
 
@@ -343,7 +347,7 @@ def _trace_shapes(
     device_batch |= make_secret_shapes(plan, batch_shard)
 
     owned_shapes = _find_owned_shapes(scheme, plan, params)
-    strategy = "`pipeline`" if is_stage else _describe_strictest_sharding(scheme)
+    strategy = "`pipeline`" if is_stage else _describe_update_by_parts(scheme)
     if traits.opaque and strategy:
         check_elementwise(
             traits.opaque,
@@ -352,6 +356,14 @@ def _trace_shapes(
             strategy,
             is_stacked=is_stacked,
             blocks_path=path,
+        )
+    elif any(tensor.cuts for tensor in plan.tensors) and (
+        traits.needs_whole
+        or (traits.opaque and not is_elementwise(traits.opaque, params, owned_shapes))
+    ):
+        cutting = {name for tensor in plan.tensors for name in tensor.axes}
+        plan = replace(
+            plan, update_axes=tuple(x for x in plan.axis_sizes if x in cutting)
         )
     check_row_updates(plan, task)
     optimizer_state = _trace_optimizer_state(scheme, plan, task, owned_shapes)
@@ -375,6 +387,8 @@ def _trace_shapes(
 
 def _trace_optimizer_state(scheme: Scheme, plan: Plan, task: Task, params: Any) -> Any:
     """Returns the shapes of the optimizer's state, from one block if all are alike."""
+    if plan.update_axes:
+        return jax.eval_shape(partition_optimizer(plan, task).init, params)
     has_list = isinstance(params, dict) and task.block_use.path == BLOCKS
     blocks = params.get(BLOCKS, {}) if has_list and not task.stage_blocks else {}
     # Groups, and a user's own code, may give each block another optimizer.
@@ -412,21 +426,20 @@ def _find_owned_shapes(scheme: Scheme, plan: Plan, params: Any) -> Any:
     return shards
 
 
-def _describe_strictest_sharding(scheme: Scheme) -> str | None:
-    """Names the setting that restricts the optimizer most, or None if nothing shards.
+def _describe_update_by_parts(scheme: Scheme) -> str | None:
+    """Names a setting under which an optimizer cannot see whole parameters, if any.
 
-    One check covers all strategies. Its error names a server, which flattens
-    parameters, or otherwise a pipeline, which stacks them.
+    One check covers them all. Its error names a server, which flattens parameters,
+    before a pipeline, which stacks them.
     """
     for block in scheme.replicas:
         if optimizes_at_server(block):
             return f"`parameter_server` over `{block.axis}`"
-    for parallel in scheme.parallelism:
-        if isinstance(parallel.strategy, vocabulary.Pipeline):
-            return f"`pipeline over {parallel.axis}`"
-    for parallel in scheme.parallelism:
-        if not isinstance(parallel.strategy, vocabulary.SeparateModels):
-            return f"`{term_name(parallel.strategy)} over {parallel.axis}`"
+    clauses = [x for x in scheme.parallelism if updates_by_parts(scheme, x.strategy)]
+    pipelines = [x for x in clauses if isinstance(x.strategy, vocabulary.Pipeline)]
+    for clause in pipelines or clauses:
+        beside = "" if scheme.train.offload == "none" else " with `offload`"
+        return f"`{term_name(clause.strategy)} over {clause.axis}`{beside}"
     return None
 
 

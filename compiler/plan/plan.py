@@ -95,6 +95,8 @@ class Plan:
             The stacked `tensors` then include rows of padding.
         balance: The weight of the balance loss, if the model has `experts` of its own.
         products: `int8` or `fp8`, if `Train.products` is one of them.
+        update_axes: The axes over which XLA partitions an optimizer that is not
+            elementwise. What that sends is in no `traffic`.
 
     Example:
         >>> axes = (MeshAxis("site", 2, is_loose=True), MeshAxis("host", 4))
@@ -136,6 +138,7 @@ class Plan:
     person_rows: int | None = None
     balance: float = 0.0
     products: str | None = None
+    update_axes: tuple[str, ...] = ()
 
     @property
     def axis_sizes(self) -> dict[str, int]:

@@ -29,6 +29,8 @@ from diamond.compiler.plan.plan import DueExchanges
 from diamond.dsl.vocabulary.registry import term_name
 
 SCOPE = "diamond:"
+# The suffix of the scope of what an optimizer sends to see more than its own shards.
+OPTIMIZER_SCOPE = "optimizer"
 # Around the search for the scales of a product in eight bits.
 FINDING_SCALES = "finding_scales"
 # These mark an all-to-all that stands for an all-gather or for a reduce-scatter: see
@@ -49,6 +51,11 @@ _PART_PATTERN = re.compile(_PART_PREFIX + r"(\w+)")
 def name_strategy_scope(axis: MeshAxis) -> str:
     """Returns the name that labels a strategy's collectives, e.g. `host.zero`."""
     return f"{axis.name}.{term_name(axis.strategy)}"
+
+
+def name_update_scope(plan: Plan) -> str:
+    """Returns the name that labels the collectives of an update that XLA partitions."""
+    return ".".join([*plan.update_axes, OPTIMIZER_SCOPE])
 
 
 def parse_innermost_scope(name_stack: str) -> str | None:

@@ -44,7 +44,7 @@ _RARE_FIELDS = (
     *("course", "example_clip", "person_rows", "skip_spikes"),
     *("idle_shares", "stage_blocks", "balance", "values_per_byte", "relay"),
     *("sent_shapes", "has_own_correction", "shared_zero", "is_unpadded"),
-    *("clients", "epochs", "products", "eight_bit_flops"),
+    *("clients", "epochs", "products", "eight_bit_flops", "update_axes"),
 )
 
 

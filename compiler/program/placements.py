@@ -56,7 +56,7 @@ def can_stack_blocks(plan: Plan, mesh: Mesh) -> bool:
         and jax.process_count() == 1
         and choose_executables(plan) is Executables
         # XLA's partitioner might shard a stack in another way than its rows.
-        and not plan.partitioned_axes
+        and not (plan.partitioned_axes or plan.update_axes)
         # The members of a population are copied and selected array by array.
         and find_population_axis(plan.axes) is None
         # So are those of clients.

@@ -3,7 +3,8 @@
 `make_context` combines a *plan* (the compiler's IR), a *task* (model, loss and
 optimizer) and a device mesh. Lowering then builds each function as one `shard_map` that
 is manual over every mesh axis, so XLA inserts no collectives beyond those in the plan.
-The exception is model parallelism for user-defined models; see `xla_partition.py`.
+The exceptions are model parallelism for user-defined models (`xla_partition.py`), and
+an optimizer that is not elementwise (`partitioned_optimizer.py`).
 If the mesh is *folded* onto fewer devices, `backend/folding/` maps the same functions.
 
 State that differs between replicas has one leading *replica dim* per mesh axis along
@@ -44,6 +45,8 @@ from diamond.compiler.step.bound_exchanges import (
 from diamond.compiler.step.by_layer import name_layers
 from diamond.compiler.step.clipping import clip_as_planned
 from diamond.compiler.step.frozen import FrozenLeaves, find_frozen_leaves
+from diamond.compiler.step.global_calls import map_around_calls
+from diamond.compiler.step.partitioned_optimizer import partition_optimizer
 from diamond.compiler.step.privacy.private import PrivateModel
 from diamond.compiler.step.replica_gradient import ShardedModel
 from diamond.compiler.step.stacker import Stacker
@@ -111,6 +114,9 @@ class StepContext(NamedTuple):
 
         The body is traced with the scheme's precision of products, whoever traces it.
         """
+        if self.plan.update_axes:
+            mapping = self._map_members, self.mesh, self.folding
+            return map_around_calls(*mapping, body, in_specs, out_specs)
         return self.stacker.shard_map(self._map_members, body, in_specs, out_specs)
 
     def _map_members(
@@ -207,12 +213,14 @@ def make_context(
     replica_dims = find_replica_dims(plan, exchanges)
     partition = find_partition(plan.axes, task)
     optimizer = task.optimizer
-    if for_shards := task.optimizer_traits.for_shards:
+    if plan.update_axes:
+        optimizer = partition_optimizer(plan, task)
+    elif for_shards := task.optimizer_traits.for_shards:
         optimizer = for_shards(ParamLayout(plan.axes, plan.tensors, name_layers(plan)))
     optimizer = clip_as_planned(optimizer, plan, exchanges)
     return StepContext(
         plan=plan,
-        task=task.with_optimizer(optimizer),
+        task=task.with_optimizer(optimizer, needs_whole=bool(plan.update_axes)),
         mesh=mesh,
         exchanges=exchanges,
         replica_dims=replica_dims,

@@ -185,9 +185,8 @@ def update_and_exchange(
     owned = model.to_owned(state.params)
     gradients = model.rows.average(gradients)
     notes = GradientNotes(state.rules.get(SPIKES_KEY), task.measures_norm, whole_norm)
-    optimize = _make_optimize(task, model, notes)
     old = state
-    leaves, state = _run_optimizer(gradients, owned, state, optimize, model, active)
+    leaves, state = _run_optimizer(gradients, owned, state, task, model, active, notes)
     if pause is not None:
         leaves = pause.hold(leaves, jax.tree.leaves(owned))
         state = state._replace(
@@ -300,9 +299,10 @@ def _run_optimizer(
     gradients: Leaves,
     owned: Params,
     state: StateArrays,
-    optimize: Optimize,
+    task: Task,
     model: ShardedModel,
     active: ActiveExchanges,
+    notes: GradientNotes,
 ) -> tuple[Leaves, StateArrays]:
     """Runs phase 3, returning the new parameter leaves and the rest of the state."""
     gradient_exchanges = [bound for bound, _ in select_exchanges(active, "gradients")]
@@ -322,10 +322,12 @@ def _run_optimizer(
         gradients = jax.tree.unflatten(treedef, gradients)
 
     params = _select_optimized(owned, gradient_exchanges)
-    is_by_parameter = params is owned
+    # An optimizer that XLA partitions never sees the padding.
+    has_padding = params is owned and not task.optimizer_traits.needs_whole
+    optimize = _make_optimize(task, model, notes)
     with label("does", "optimizer"):
         params, opt_state = optimize(gradients, state.optimizer, params)
-    if is_by_parameter:
+    if has_padding:
         opt_state = model.clear_optimizer_padding(opt_state, owned)
     leaves = jax.tree.leaves(params)
     for bound in gradient_exchanges:

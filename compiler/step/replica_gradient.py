@@ -63,6 +63,7 @@ from diamond.compiler.step.accumulation import (
     count_tiles,
     make_gradient_fn,
 )
+from diamond.compiler.step.barriers import add_barrier
 from diamond.compiler.step.global_batch import (
     cache_cotangents,
     gather_over_mesh,
@@ -318,22 +319,11 @@ class ShardedModel:
         if self.task.variables is not None:
             # XLA fuses independent all-reduces. The barriers keep these separate, so
             # that each compiled collective can be matched to its entry in the plan.
-            gradients, variables = self._add_barrier(gradients, variables)
+            are_read = [tensor.needs_gradient for tensor in self.tensors]
+            gradients, variables = add_barrier(gradients, are_read, variables)
             variables = average_variables(variables, self.task.variables, self.axes)
-            gradients, variables = self._add_barrier(gradients, variables)
+            gradients, variables = add_barrier(gradients, are_read, variables)
         return GradientResult(metrics, gradients, variables)
-
-    def _add_barrier(
-        self, gradients: Params, variables: Variables
-    ) -> tuple[Params, Variables]:
-        """Passes the variables and the gradients that are read through one barrier."""
-        # A barrier reads all its operands, so the sums of frozen parameters' gradients
-        # would no longer be dead code.
-        leaves, treedef = jax.tree.flatten(gradients)
-        read = {i: leaves[i] for i, t in enumerate(self.tensors) if t.needs_gradient}
-        read, variables = jax.lax.optimization_barrier((read, variables))
-        leaves = [read.get(i, leaf) for i, leaf in enumerate(leaves)]
-        return jax.tree.unflatten(treedef, leaves), variables
 
     def _accumulate(
         self, params: Params, variables: Variables, batch: Batch

@@ -18,7 +18,7 @@ from jax.sharding import PartitionSpec
 
 from diamond.compiler.parallelism.ensemble import find_ensemble_axis, find_member_axis
 from diamond.compiler.parallelism.features import INPUTS_KEY
-from diamond.compiler.parallelism.optimizer_state import label_param_arrays
+from diamond.compiler.parallelism.optimizer_state import label_param_shaped
 from diamond.compiler.parallelism.sharding import drop_gathered_axes
 from diamond.compiler.plan import (
     Plan,
@@ -207,7 +207,8 @@ def make_specs(plan: Plan, replica_dims: ReplicaDims, task: Task) -> ArraySpecs:
     has_server = replica_dims.optimizer != replica_dims.params
     if not has_server and any(tensor.cuts for tensor in plan.tensors):
         opt_state = jax.eval_shape(task.optimizer.init, params)
-        optimizer = label_param_arrays(opt_state, owned, default=optimizer)
+        whole = jax.tree.broadcast(optimizer, opt_state)
+        optimizer = label_param_shaped(opt_state, params, owned, whole)
 
     # ZeRO-1/2 updates shards, but stores the gathered parameters between steps.
     stored = [drop_gathered_axes(tensor, plan.axes) for tensor in plan.tensors]
@@ -255,8 +256,10 @@ def make_param_specs(
     params: Params, leading_axes: Sequence[str], tensors: Sequence[TensorSpec]
 ) -> Params:
     """Returns the specs of `tensors` with replica dims, structured like `params`."""
-    specs = [
-        PartitionSpec(*leading_axes, *(axes or None for axes in tensor.cuts))
-        for tensor in tensors
-    ]
+    specs = [make_tensor_spec(leading_axes, tensor) for tensor in tensors]
     return jax.tree.unflatten(jax.tree.structure(params), specs)
+
+
+def make_tensor_spec(leading_axes: Sequence[str], tensor: TensorSpec) -> PartitionSpec:
+    """Returns the spec of one tensor with replica dims."""
+    return PartitionSpec(*leading_axes, *(axes or None for axes in tensor.cuts))

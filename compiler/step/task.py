@@ -241,12 +241,14 @@ class OptimizerTraits(NamedTuple):
         opaque: The optimizer for separate blocks, if only tracing it can tell what it
             freezes and whether it suits shards. None if the scheme describes it.
         for_shards: Builds it for a device that updates shards, with the same state.
-            None if it serves as it is, and must then be elementwise.
+            None if it serves as it is.
         rebuild: Builds it for a layout of shards, or None, with other `Numbers`.
         mask_trained: Maps parameters to a tree that is False for the frozen ones.
         learning_rate: Its schedule, if the scheme names one.
         describe: Returns what `explain` says of it.
         is_elementwise: Whether its rule is known not to depend on an array's shape.
+        needs_whole: Whether it is known to give another result on shards, even in the
+            form of `for_shards`.
         for_settings: Builds the one that another `train` block gives the same model.
         has_eval_params: Whether the model is read as `eval_params.py` describes.
     """
@@ -258,6 +260,7 @@ class OptimizerTraits(NamedTuple):
     learning_rate: optax.Schedule | None = None
     describe: Callable[..., str] = str
     is_elementwise: bool = False
+    needs_whole: bool = False
     for_settings: Callable[..., optax.GradientTransformation] | None = None
     has_eval_params: bool = False
 
@@ -411,9 +414,13 @@ class Task(NamedTuple):
         """Whether an evaluation depends on how the examples are cut into batches."""
         return bool(self.measured_batch)
 
-    def with_optimizer(self, optimizer: optax.GradientTransformation) -> Task:
+    def with_optimizer(
+        self, optimizer: optax.GradientTransformation, *, needs_whole: bool = False
+    ) -> Task:
         """Returns the task with one optimizer for whole parameters and for shards."""
-        traits = self.optimizer_traits._replace(for_shards=None)
+        traits = self.optimizer_traits._replace(
+            for_shards=None, needs_whole=needs_whole
+        )
         return self._replace(optimizer=optimizer, optimizer_traits=traits)
 
     def build_outer(self, call: Call, num_rounds: int) -> optax.GradientTransformation:

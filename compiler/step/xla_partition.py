@@ -63,15 +63,19 @@ class XlaPartition(NamedTuple):
         in_specs: Any,
         out_specs: Any,
         folding: Folding = UNFOLDED,
+        scope: str = "",
     ) -> Callable[..., Any]:
-        """Like `jax.shard_map`, but what the specs say of `axes` only constrains."""
+        """Like `jax.shard_map`, but what the specs say of `axes` only constrains.
+
+        `scope` labels XLA's collectives, in place of the last axis's strategy.
+        """
         automatic = frozenset(axis.name for axis in self.axes)
         manual = frozenset(mesh.axis_names) - automatic
 
         def constrain(tree: Any, specs: Any) -> Any:
             return jax.lax.with_sharding_constraint(tree, keep_axes(specs, automatic))
 
-        @jax.named_scope(SCOPE + name_strategy_scope(self.axes[-1]))
+        @jax.named_scope(SCOPE + (scope or name_strategy_scope(self.axes[-1])))
         def constrained_body(*arguments: Any) -> Any:
             return constrain(body(*constrain(arguments, in_specs)), out_specs)
 

@@ -104,7 +104,7 @@ def test_what_cannot_be_a_word_is_refused():
 )
 def test_tracing_tells_what_it_does_not_suit(optimizer, call):
     cases = {
-        "lamb": (ZERO, MLP, "not elementwise"),
+        "lamb": (PIPELINE, LM, "not elementwise"),
         "nothing": ("", MLP, "matches no parameter"),
         "blocks": (PIPELINE, LM, "one update rule to all blocks"),
         "": (POPULATION, MLP, "cannot change during a run"),

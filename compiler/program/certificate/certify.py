@@ -21,7 +21,7 @@ from jax.stages import Compiled
 
 from diamond.compiler.plan import ITEM_BYTES, Plan
 from diamond.compiler.plan.plan import DueExchanges
-from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope
+from diamond.compiler.plan.scopes import SCOPE, name_strategy_scope, name_update_scope
 from diamond.compiler.program.certificate.hlo import (
     PARTIAL_AXIS,
     UNPARSED_GROUPS,
@@ -230,7 +230,10 @@ def _read_step(
 ) -> tuple[list[Collective], list[Collective]]:
     """Returns a step's collectives as `(explicit, inserted by XLA's partitioner)`."""
     # The partitioner is exempt from the check only within its scope and over its axes.
-    scopes = [SCOPE + t.name for t in plan.traffic if t.by_partitioner]
+    names = [t.name for t in plan.traffic if t.by_partitioner][-1:]
+    exempt = dict.fromkeys(names, plan.partitioned_axes)
+    if plan.update_axes:
+        exempt[name_update_scope(plan)] = set(plan.update_axes)
     explicit, inserted = [], []
     for executable in executables:
         hlo_text = executable.as_text()
@@ -241,10 +244,12 @@ def _read_step(
                     f"exchange `{collective.scope or 'no exchange'}`: cannot parse "
                     f"the replica groups of\n{collective.line}"
                 )
-            is_within = plan.partitioned_axes.issuperset(collective.spanned_axes)
             labels = f"{SCOPE}{collective.scope} {collective.line}"  # outer ones too
-            is_exempt = scopes and (scopes[-1] in labels or _lacks_label(collective))
-            if is_within and is_exempt:
+            if any(
+                axes.issuperset(collective.spanned_axes)
+                and (SCOPE + name in labels or _lacks_label(collective))
+                for name, axes in exempt.items()
+            ):
                 inserted.append(collective)
             else:
                 explicit.append(collective)

@@ -17,7 +17,6 @@ from diamond.compiler.cost.compute import count_value_bytes
 from diamond.compiler.parallelism.ensemble import find_member_axis
 from diamond.compiler.parallelism.features import FEATURES_DIM
 from diamond.compiler.parallelism.rows import find_rows_axis
-from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
 from diamond.compiler.plan import (
     TEMPORARIES,
     Agreement,
@@ -27,6 +26,7 @@ from diamond.compiler.plan import (
     Plan,
 )
 from diamond.compiler.plan.exchanges import Exchange
+from diamond.compiler.plan.scopes import OPTIMIZER_SCOPE, name_update_scope
 from diamond.compiler.plan.transports import Transport
 from diamond.compiler.program.explanation.explain_offload import describe_transfers
 from diamond.compiler.program.explanation.explain_stages import describe_pipelines
@@ -254,6 +254,10 @@ def _describe_sharding(plan: Plan) -> list[str]:
         for (kind, dtype), sizes in sizes_by_type.items():
             total = format_bytes(sum(sizes))
             lines.append(f"  {len(sizes)} x {kind} of {dtype} ({total} sent in all)")
+    if plan.update_axes:
+        lines.append(f"{name_update_scope(plan)}: the optimizer needs whole parameters")
+        lines.append("  messages are chosen by XLA's partitioner, and left out here;")
+        lines.append("  `--certify` counts them in the compiled program")
     return lines
 
 

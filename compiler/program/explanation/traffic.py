@@ -10,7 +10,6 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from diamond.compiler.parallelism.features import FEATURES_DIM
-from diamond.compiler.parallelism.whole_matrices import OPTIMIZER_SCOPE
 from diamond.compiler.plan import (
     CollectiveKind,
     Exchange,
@@ -19,6 +18,7 @@ from diamond.compiler.plan import (
     Plan,
     select_busiest_traffic,
 )
+from diamond.compiler.plan.scopes import OPTIMIZER_SCOPE
 from diamond.compiler.program.explanation.roles import describe_codec, name_sent
 from diamond.compiler.step.clipping import CLIP_SCOPE
 from diamond.compiler.step.global_batch import EXAMPLES_SCOPE

@@ -118,6 +118,12 @@ def _list_caveats(plan: Plan, sends_sums: bool) -> Iterator[Statement]:
             f"{', '.join(map(quote, names))} when it compiles. `explain --certify` "
             "lists them.",
         )
+    if plan.update_axes:
+        yield Statement(
+            "",
+            "The optimizer gets whole parameters, and XLA's partitioner inserts its "
+            f"collectives over {', '.join(map(quote, plan.update_axes))}.",
+        )
     if sends_sums:
         yield Statement(
             "",

@@ -43,6 +43,7 @@ from diamond.dsl.vocabulary.queries.roles import (
     is_shared_axis,
     iter_strategies,
     list_zero_axes,
+    updates_by_parts,
 )
 from diamond.dsl.vocabulary.queries.traits import VERSIONED_RULES
 from diamond.dsl.vocabulary.registry import term_name
@@ -229,25 +230,29 @@ def check_tensor_divisibility(scheme: Scheme) -> Iterator[Finding]:
 
 
 def check_sharded_optimizer(scheme: Scheme) -> Iterator[Finding]:
-    """Requires an elementwise optimizer if the parameters are sharded.
+    """Requires an elementwise optimizer where each device updates its own parts.
 
-    Each device updates its shard in isolation, so per-tensor norms would be wrong.
+    Per-tensor norms would be wrong there.
     """
     optimizer = scheme.train.optimizer
     if optimizer.name in JOINS_SHARDS:
         return
     reason = NOT_ELEMENTWISE.get(optimizer.name)
     for axis, strategy, path in iter_strategies_once(scheme, object):
-        if reason and axis.size > 1 and not isinstance(strategy, SeparateModels):
+        if reason and axis.size > 1 and updates_by_parts(scheme, strategy):
             name = term_name(strategy)
+            is_offloaded = not isinstance(strategy, Pipeline | Rows)
+            offload = fixes.remove(("train", "offload"), "none")
             yield Finding(
                 "D080",
                 f"`{optimizer.name}` cannot be combined with `{name}` over "
-                f"`{axis.name}`: each device updates its own shards, but {reason}",
+                f"`{axis.name}`{' and `offload`' * is_offloaded}: each device updates "
+                f"its own shards, but {reason}",
                 ("train", "optimizer"),
                 expected="an elementwise optimizer, such as `adamw`",
                 fixes=(
                     fixes.use_optimizer(("train", "optimizer"), "adamw"),
+                    *[offload] * is_offloaded,
                     *fixes.replace_strategy(scheme, axis.name, strategy),
                 ),
                 labels=((path, f"`{name}` here"),),

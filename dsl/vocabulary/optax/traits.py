@@ -1,8 +1,8 @@
 """Properties of optax's optimizers that restrict how training can be distributed.
 
 The legality rules consult these hand-written tables, keyed by optimizer name, to catch
-bad combinations without importing optax. For example, ZeRO runs the optimizer on
-parameter shards, which is only correct if the update is elementwise.
+bad combinations without importing optax. For example, a parameter server runs the
+optimizer on flat shards, which is only correct if the update is elementwise.
 """
 
 _USES_TENSOR_NORMS = "its step depends on norms of whole tensors"

@@ -18,7 +18,10 @@ from diamond.dsl.vocabulary.parallelism import (
     Ensemble,
     Expert,
     Features,
+    Pipeline,
     Population,
+    Rows,
+    SeparateModels,
     Sequence,
     Tensor,
     Zero,
@@ -86,6 +89,17 @@ def list_dividing_clauses(scheme: Scheme) -> list[Parallel]:
         for clause in scheme.parallelism
         if not (isinstance(clause.strategy, Zero) and clause.axis in taken)
     ]
+
+
+def updates_by_parts(scheme: Scheme, strategy: object) -> bool:
+    """Returns whether an optimizer cannot see whole parameters under a strategy.
+
+    A pipeline stacks them, `rows` updates some rows, and `offload` gives each device's
+    shards to its host. Under any other strategy, XLA can partition the whole update.
+    """
+    if scheme.train.offload != "none":
+        return not isinstance(strategy, SeparateModels)
+    return isinstance(strategy, Pipeline | Rows)
 
 
 def find_zero_codec_axis(scheme: Scheme) -> Axis | None:

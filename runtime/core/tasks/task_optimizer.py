@@ -175,6 +175,7 @@ def make_optimizer(
         mask_trained=mask_trained if has_groups else None,
         describe=describe,
         is_elementwise=not is_opaque and NOT_ELEMENTWISE.keys().isdisjoint(names),
+        needs_whole=not NOT_ELEMENTWISE.keys().isdisjoint(names - JOINS_SHARDS),
         for_settings=lambda x: make_optimizer(x, model, override, num_stacked)[0],
     )
 

@@ -120,8 +120,8 @@ TEXT = "model transformer { layers = 12; %s }; data text { batch = 32 }\n"
         ),
         # `zero` would refuse this optimizer.
         (
-            "mesh { a = 2; b = 2 }; train { optimizer = lamb(lr = 0.1) }\n"
-            "replicas over a { }",
+            "mesh { a = 2; b = 2 }; train { optimizer = lamb(lr = 0.1)\n"
+            "offload = optimizer }; replicas over a { }",
             "add `replicas over b { }`, or drop the axis `b`",
         ),
         # These rows refuse `offload = optimizer` as well.
@@ -158,11 +158,9 @@ def test_a_second_pipeline_is_reported_for_a_model_with_bottlenecks():
 def test_a_group_is_advised_to_change_its_own_optimizer():
     group = 'group(paths = ["head/*"], optimizer = lamb(lr = 0.1))'
     text = "mesh { a = 2 }; parallelism { zero over a }\n"
-    text += f"train {{ groups = [{group}] }}"
+    text += f"train {{ groups = [{group}]; offload = optimizer }}"
     [error] = list_errors(load_stored(text))
-    assert (
-        error.help == "use another optimizer, such as `adamw`; or use replicas over `a`"
-    )
+    assert error.help.startswith("use another optimizer, such as `adamw`; or remove")
 
 
 def test_memory_is_saved_by_what_a_scheme_lacks():

@@ -111,7 +111,7 @@ MISTAKES = {
         "D080",
         "zero over node, gpu",
         MESH,
-        "train { optimizer = ^lamb(lr = 0.1) }",
+        "train { optimizer = ^lamb(lr = 0.1); offload = optimizer }",
     ),
     "enclosed replicas": (
         "D091",

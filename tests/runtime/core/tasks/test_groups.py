@@ -176,7 +176,7 @@ def test_a_run_resumes_only_with_its_groups(load, tmp_path):
         (MLP, '["*"], frozen = true', "all parameters are frozen"),
         (MLP, "[]", "no `paths`"),
         (MLP, '["head/*"], frozen = true, rate = 2', "takes no"),
-        (MLP + over("zero"), '["head/*"], optimizer = lamb(lr = 1)', "D080"),
+        (LM + PIPELINE, '["head/*"], optimizer = lamb(lr = 1)', "D080"),
         (MLP + ONEBIT, '["head/*"], frozen = true', "one Adam"),
         (MLP + SERVER, '["head/*"], rate = 2', "flat shards"),
         (LM + PIPELINE, '["blocks/0/*"], frozen = true', "one array"),
