@@ -104,6 +104,8 @@ class Compressor(NamedTuple):
             hook, called after each update. 1-bit Adam uses it to freeze the variance.
         dense_momentum: Momentum that the caller must apply to uncompressed leaves, to
             match the momentum that the compressor applies to the others.
+        reads_roles: Whether `skip_reason` gets the shape of a single matrix, if a
+            tensor has a role.
     """
 
     init: Callable[[Leaves], State]
@@ -116,6 +118,7 @@ class Compressor(NamedTuple):
     cycle: tuple[int, ...] = (0,)
     fix_optimizer_state: Callable[[Tree, Tree], Tree] | None = None
     dense_momentum: float = 0.0
+    reads_roles: bool = False
 
 
 def keep_state(values: Leaves, state: State) -> State:

@@ -285,6 +285,7 @@ COMPRESSORS: dict[type, Callable[[Any, ExchangeContext], Compressor]] = {
         rank=config.rank,
         feedback=config.feedback,
         seed=context.wire.derive_shared_seed(Stream.FACTORS),
+        roles={i: x.role for i, x in enumerate(context.tensors) if x.role},
     ),
     vocabulary.Ternary: lambda config, context: ternary(
         **_to_kwargs(config),

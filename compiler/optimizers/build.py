@@ -17,9 +17,9 @@ import numpy as np
 import optax
 from optax import contrib
 
-from diamond.compiler.optimizers.muon.matrices import format_path
 from diamond.compiler.optimizers.muon.optimizer import muon
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
+from diamond.compiler.plan.roles import RoleFinder, format_path, guess_by_rank
 from diamond.dsl.diagnostics.wording import join_words
 from diamond.dsl.vocabulary.optax.objects import TRANSFORMATIONS, is_transformation_name
 from diamond.dsl.vocabulary.optax.signatures import (
@@ -34,6 +34,8 @@ from diamond.dsl.vocabulary.training import Call
 
 # Replacements for an optimizer's numbers, by optax's keywords down to each.
 Numbers = Mapping[tuple[str, ...], jax.Array]
+# In a `mask`, a role after this stands for the paths of all that have it.
+ROLE_PREFIX = "role:"
 
 
 # Returning the same function objects lets JAX reuse its tracing and compilation caches.
@@ -68,30 +70,33 @@ def build_optimizer(call: Call, total_steps: int) -> optax.GradientTransformatio
 def build_optimizer_for(
     call: Call,
     total_steps: int,
-    dims: Any,
+    find_role: RoleFinder,
     layout: ParamLayout | None = None,
     numbers: Numbers | None = None,
 ) -> optax.GradientTransformation:
-    """Like `build_optimizer`, for a model with the given tree of dim names.
+    """Like `build_optimizer`, for a model whose roles `find_role` tells.
 
     With a `layout`, an optimizer of `JOINS_SHARDS` updates one device's shards.
     `numbers` replace those of `call`, and may be traced.
     """
-    if is_own_optimizer(call.name):  # It may be redefined, or need the model's tree.
-        return _call_factory(call, OPTIMIZERS, "optimizer", total_steps, numbers)
-    optimizer = build_optimizer(call, total_steps)
-    extras = {"dims": dims, "layout": layout} if call.name == "muon" else {}
-    if not extras and not numbers:
-        return optimizer
-    return _call_factory(call, OPTIMIZERS, "optimizer", total_steps, numbers, **extras)
+    # One's own optimizer may be redefined, or need the model's tree.
+    if not is_own_optimizer(call.name):
+        optimizer = build_optimizer(call, total_steps)
+        has_roles = ROLE_PREFIX in str(dict(call.arguments).get("mask"))
+        if not (call.name == "muon" or has_roles or numbers):
+            return optimizer
+    extras = {"layout": layout} if call.name == "muon" else {}
+    return _call_factory(
+        call, OPTIMIZERS, "optimizer", total_steps, numbers, find_role, **extras
+    )
 
 
 def build_outer_optimizer(
-    call: Call, num_rounds: int, dims: Any
+    call: Call, num_rounds: int, find_role: RoleFinder
 ) -> optax.GradientTransformation:
     """Like `build_optimizer_for`, for the `outer` of a rule with so many rounds."""
     if not is_transformation_name(call.name):
-        optimizer = build_optimizer_for(call, max(num_rounds, 1), dims)
+        optimizer = build_optimizer_for(call, max(num_rounds, 1), find_role)
         if not (hasattr(optimizer, "init") and hasattr(optimizer, "update")):
             raise ValueError(f"`{call.name}` must return an optax transformation")
         return optimizer
@@ -116,29 +121,33 @@ def build_schedule(call: Call, total_steps: int) -> optax.Schedule:
     return _call_factory(call, SCHEDULES, "schedule", total_steps)
 
 
-def make_mask_fn(patterns: str) -> Callable[[Any], Any]:
-    """Returns an optax mask function that selects parameters by path.
+def make_mask_fn(
+    patterns: str, find_role: RoleFinder = guess_by_rank
+) -> Callable[[Any], Any]:
+    """Returns an optax mask function that selects parameters by path or by role.
 
     Args:
         patterns: Space-separated glob patterns for paths such as `head/kernel`. A `*`
-            also matches `/`.
+            also matches `/`, and `role:matrix` matches all with that role.
+        find_role: Tells the model's roles.
 
     Example:
         >>> make_mask_fn("*kernel head/*")({"kernel": 1, "head": {"b": 2}, "b": 3})
         {'b': False, 'head': {'b': True}, 'kernel': True}
     """
 
-    def matches(path: tuple[Any, ...], _: object) -> bool:
-        name = format_path(path)
-        return any(fnmatchcase(name, pattern) for pattern in patterns.split())
+    def matches(path: tuple[Any, ...], x: Any) -> bool:
+        name, each = format_path(path), patterns.split()
+        role = ROLE_PREFIX + find_role(name, len(getattr(x, "shape", ()))).kind
+        return role in each or any(fnmatchcase(name, pattern) for pattern in each)
 
     return functools.partial(jax.tree_util.tree_map_with_path, matches)
 
 
-def check_mask(call: Call, params: optax.Params) -> None:
+def check_mask(call: Call, params: optax.Params, find_role: RoleFinder) -> None:
     """Raises `ValueError` if the optimizer's `mask` matches none of `params`."""
     mask = dict(call.arguments).get("mask")
-    if mask is None or any(jax.tree.leaves(make_mask_fn(str(mask))(params))):
+    if mask is None or any(jax.tree.leaves(make_mask_fn(str(mask), find_role)(params))):
         return
     names = [format_path(path) for path, _ in jax.tree.leaves_with_path(params)]
     raise ValueError(
@@ -153,6 +162,7 @@ def _call_factory(
     family: str,
     total_steps: int,
     numbers: Numbers | None = None,
+    find_role: RoleFinder = guess_by_rank,
     **extras: Any,
 ) -> Any:
     """Looks `call` up in `signatures` and invokes its factory, adding `extras`."""
@@ -184,7 +194,7 @@ def _call_factory(
         elif isinstance(value, Percent):
             arguments[name] = value.count_steps(total_steps)
         elif name == "mask":
-            arguments[name] = make_mask_fn(str(value))
+            arguments[name] = make_mask_fn(str(value), find_role)
         else:
             arguments[name] = value
     arguments |= {keys[0]: x for keys, x in numbers.items() if len(keys) == 1}
@@ -198,12 +208,12 @@ def _call_factory(
         if signature.module == "diamond":
             return SHORTHAND_SCHEDULES[call.name](**arguments, total_steps=total_steps)
         if call.name == "muon":
-            return muon(**arguments, **extras)
+            return muon(**arguments, find_role=find_role, **extras)
         if call.name in COUPLED_DECAY and "weight_decay" in arguments:
             decay = arguments.pop("weight_decay")
             return _couple_decay(getattr(optax, call.name)(**arguments), decay)
         module = contrib if signature.module == "optax.contrib" else optax
-        return getattr(module, call.name)(**arguments, **extras)
+        return getattr(module, call.name)(**arguments)
     except (TypeError, ValueError) as error:
         raise ValueError(f"`{call.name}` cannot be built: {error}") from error
 

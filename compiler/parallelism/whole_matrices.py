@@ -30,7 +30,6 @@ from diamond.compiler.exchange.payloads.sharded_sums import (
 from diamond.compiler.exchange.wire import mesh_wire
 from diamond.compiler.parallelism.layers.group import DeviceGroup
 from diamond.compiler.parallelism.padding import resize_array
-from diamond.compiler.parallelism.sharding import list_axes_within_layers
 from diamond.compiler.plan import MeshAxis, TensorSpec
 from diamond.compiler.plan.scopes import OPTIMIZER_SCOPE, SCOPE
 
@@ -125,10 +124,16 @@ class ParamLayout:
                 results[path] = jnp.moveaxis(part.reshape(x.shape), last, dims)
         return results
 
-    def sum_over_shards(self, partial_sums: Arrays) -> dict[str, jax.Array]:
-        """Turns sums over shards into sums over parameters, or over their layers."""
-        tensors = map(self._sharded.get, partial_sums)
-        cutting_axes = [list_axes_within_layers(t) if t else () for t in tensors]
+    def sum_over_shards(
+        self, partial_sums: Arrays, dims: Mapping[str, Sequence[int]]
+    ) -> dict[str, jax.Array]:
+        """Turns sums over some `dims` of shards into those over whole parameters."""
+        cutting_axes = [
+            tuple(axis for dim in dims[path] for axis in self._sharded[path].cuts[dim])
+            if path in self._sharded
+            else ()
+            for path in partial_sums
+        ]
         wires = [mesh_wire(group.axis, group.size) for group in self._groups.values()]
         sums = list(partial_sums.values())
         layers = list(map(self._layers.get, partial_sums))

@@ -117,11 +117,13 @@ class ZeroCut(NamedTuple):
             a device has the row-major index of its ranks along them.
         dim: The dim that they cut, or None if the parameter is replicated.
         length: The length of that dim before it is padded.
+        is_exact: Whether it is gathered with all its bits, even under bf16.
     """
 
     groups: tuple[DeviceGroup, ...]
     dim: int | None = None
     length: int = 0
+    is_exact: bool = False
 
     @property
     def num_shards(self) -> int:
@@ -281,8 +283,9 @@ def _gather_bucket(shards: Leaves, cuts: Sequence[ZeroCut]) -> Leaves:
 
 
 def _gather_bucket_bf16(shards: Leaves, cuts: Sequence[ZeroCut]) -> Leaves:
+    narrow = list if cuts[0].is_exact else round_to_bf16
     return apply_linear(
-        lambda shards: _gather_bucket(round_to_bf16(shards), cuts),
+        lambda shards: _gather_bucket(narrow(shards), cuts),
         lambda grads: _scatter_bucket([widen_to_fp32(g) for g in grads], cuts),
         shards,
     )
@@ -351,10 +354,9 @@ def make_zero_group(
         own_groups = tuple(groups[axis.name] for axis in own)
         for dim, names in enumerate(tensor.cuts):
             if own and own[0].name in names:
-                return ZeroCut(
-                    own_groups, dim, find_full_tensor(tensor, axes).shape[dim]
-                )
-        return ZeroCut(own_groups)
+                length = find_full_tensor(tensor, axes).shape[dim]
+                return ZeroCut(own_groups, dim, length, tensor.is_exact)
+        return ZeroCut(own_groups, is_exact=tensor.is_exact)
 
     cuts = tuple(itertools.starmap(find_cut, enumerate(tensors)))
     settings = zero_axes[0].zero
@@ -374,7 +376,7 @@ def fill_buckets(
             continue
         layer = get_layer_name(tensor.path) if by_layer else ""
         # Parameters without a gradient stay apart, as they need no reduce-scatter.
-        key = layer, tensor.dtype, tensor.needs_gradient, cut.groups
+        key = layer, tensor.dtype, tensor.needs_gradient, cut.groups, cut.is_exact
         buckets.setdefault(key, []).append(index)
     return tuple(map(tuple, buckets.values()))
 

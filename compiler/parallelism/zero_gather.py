@@ -104,12 +104,14 @@ class ZeroGather:
 
         def load(index: jax.Array, rows: Tree) -> Tree:
             block = self._gather(block_group, own.load(index, rows[0]), rows[1])
-            return self._round(block)
+            return self._round(block_group, block)
+
+        def select_layers(layers: Tree) -> ZeroGroup:
+            return self.group.select(jax.tree.leaves({n: indices[n] for n in layers}))
 
         def gather_layers(layers: Tree) -> Tree:
-            group = self.group.select(jax.tree.leaves({n: indices[n] for n in layers}))
             full = placeholders and {name: placeholders[name] for name in layers}
-            return self._gather(group, layers, full)
+            return self._gather(select_layers(layers), layers, full)
 
         is_trained = [tensor.needs_gradient for tensor in self.tensors]
         trained = {t.path.partition("/")[0] for t in self.tensors if t.needs_gradient}
@@ -125,7 +127,7 @@ class ZeroGather:
                 layers,
                 {name: indices[name] for name in layers},
             )
-            return x, self._round(gather_layers(layers))
+            return x, self._round(select_layers(layers), gather_layers(layers))
 
         feed = BlockFeed((own.stacks, stacks), load, finish)
         # What the feed will replace is never read, but the model may ask its shape.
@@ -149,9 +151,14 @@ class ZeroGather:
                 cuts[at] = cut._replace(dim=cut.dim - 1)
         return replace(group, cuts=tuple(cuts))
 
-    def _round(self, params: Tree) -> Tree:
+    def _round(self, group: ZeroGroup, params: Tree) -> Tree:
         """Rounds the parameters that are too small to be sharded and gathered."""
-        return round_to_bf16(params) if self.precision == "bf16" else params
+        leaves, treedef = jax.tree.flatten(params)
+        pairs = zip(leaves, group.cuts, strict=True)
+        rounded = (x if cut.is_exact else round_to_bf16(x) for x, cut in pairs)
+        return (
+            jax.tree.unflatten(treedef, rounded) if self.precision == "bf16" else params
+        )
 
     def _gather(
         self, group: ZeroGroup, shards: Tree, placeholders: Tree | None

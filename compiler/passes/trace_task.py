@@ -458,6 +458,8 @@ def list_tensors(task: Task) -> tuple[TensorSpec, ...]:
         # All blocks of a stack are packed like the first.
         path = tensor.path
         first = unstack_name(task.block_use.path, path) if tensor.is_stacked else path
+        if role := task.roles.get(path):
+            tensor = tensors[index] = replace(tensor, role=role)
         packing = task.packings.get(first)
         if packing and tensor.dtype == "uint8":
             ratio = math.prod(packing.unpack_shape(tensor.shape)) / tensor.elements

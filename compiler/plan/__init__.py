@@ -6,6 +6,7 @@ print to stable text (see `text.py`). The main nodes are:
 
     MeshAxis         an axis of the device mesh and its role
     TensorSpec       the shape, dtype and sharding of a parameter
+    ArrayRole        what the model does with it
     TableSpec        an embedding table that goes by rows
     Agreement        the exchange settings of one axis for a range of steps
     Exchange         an agreement scheduled within the step, with its messages
@@ -13,8 +14,6 @@ print to stable text (see `text.py`). The main nodes are:
     Message          a single collective: operation, dtype and element count
 """
 
-from diamond.compiler.plan.axes import EXPERT_DIM as EXPERT_DIM
-from diamond.compiler.plan.axes import LAYERS as LAYERS
 from diamond.compiler.plan.axes import MeshAxis as MeshAxis
 from diamond.compiler.plan.axes import TableSpec as TableSpec
 from diamond.compiler.plan.axes import TensorSpec as TensorSpec
@@ -42,4 +41,6 @@ from diamond.compiler.plan.plan import ON_HOST as ON_HOST
 from diamond.compiler.plan.plan import TEMPORARIES as TEMPORARIES
 from diamond.compiler.plan.plan import MemoryItem as MemoryItem
 from diamond.compiler.plan.plan import Plan as Plan
+from diamond.compiler.plan.roles import EXPERT_DIM as EXPERT_DIM
+from diamond.compiler.plan.roles import LAYERS as LAYERS
 from diamond.compiler.plan.work import Work as Work

@@ -12,13 +12,9 @@ import string
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from diamond.compiler.plan.roles import LAYERS, ArrayRole
 from diamond.dsl import vocabulary
 from diamond.dsl.vocabulary.parallelism import DataParallel
-
-# Logical name of the leading dim of parameters that are stacked across layers.
-LAYERS = "layers"
-# That of the dim which stacks the experts of a layer.
-EXPERT_DIM = "expert"
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +150,7 @@ class TensorSpec:
         is_updated: False if the optimizer's update is identically zero.
         values_per_byte: How many parameters an element stands for, if the tensor is
             the bytes of a packed kernel.
+        role: What a trace or a group has found it to be. None if its names tell.
     """
 
     path: str
@@ -164,6 +161,12 @@ class TensorSpec:
     needs_gradient: bool = True
     is_updated: bool = True
     values_per_byte: float | None = None
+    role: ArrayRole | None = None
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the loss reads it without rounding under `precision = bf16`."""
+        return self.role is not None and self.role.is_exact
 
     @property
     def is_frozen(self) -> bool:

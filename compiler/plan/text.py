@@ -45,6 +45,7 @@ _RARE_FIELDS = (
     *("idle_shares", "stage_blocks", "balance", "values_per_byte", "relay"),
     *("sent_shapes", "has_own_correction", "shared_zero", "is_unpadded"),
     *("clients", "epochs", "products", "eight_bit_flops", "update_axes"),
+    "role",
 )
 
 

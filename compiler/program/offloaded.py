@@ -357,7 +357,11 @@ def cut_mesh_measure(context: StepContext, whole: Any) -> tuple[Any, PartitionSp
             count_parts(context, batch),
             context.specs.for_evaluation(batch),
         )
-        if context.plan.precision == "bf16" and not task.measures_unrounded:
+        # The task rounds them too, but one that keeps some exact must do so alone.
+        is_exact = any(tensor.is_exact for tensor in context.plan.tensors)
+        if context.plan.precision == "bf16" and not (
+            task.measures_unrounded or is_exact
+        ):
             layers = round_to_bf16(layers)
         layers = _resize_layers(layers, full)
         in_specs = (

@@ -9,7 +9,7 @@ activations of a tile are read again while the processor's cache still holds man
 them, which saves about a tenth of a narrow transformer's step.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import jax
@@ -43,15 +43,35 @@ class GradientResult(NamedTuple):
 GradientFn = Callable[[Params, Variables, Batch], GradientResult]
 
 
-def make_gradient_fn(loss: Callable[..., LossWithAux]) -> Callable[..., GradientResult]:
-    """Differentiates a loss with respect to its first argument."""
+def make_gradient_fn(
+    loss: Callable[..., LossWithAux], overwritten: Sequence[int] = ()
+) -> Callable[..., GradientResult]:
+    """Differentiates `loss(params, ..., variables, batch)` by its first argument.
 
-    def gradient_fn(*args: Any) -> GradientResult:
-        differentiate = jax.grad(loss, has_aux=True, allow_int=True)
-        gradients, (metrics, variables) = differentiate(*args)
-        return GradientResult(metrics, zero_packed(gradients), variables)
+    The leaves of `variables` at the positions `overwritten` come back as their
+    gradients, which is how Flax's layers in fp8 pass on their next scales.
+    """
+
+    def gradient_fn(params: Params, *args: Any) -> GradientResult:
+        *others, variables, batch = args
+        leaves = jax.tree.leaves(variables)
+
+        def loss_of(params: Params, own: dict[int, jax.Array]) -> LossWithAux:
+            return loss(params, *others, replace_leaves(variables, own), batch)
+
+        differentiate = jax.grad(loss_of, (0, 1), has_aux=True, allow_int=True)
+        own = {index: leaves[index] for index in overwritten}
+        (gradients, own), (metrics, updated) = differentiate(params, own)
+        updated = replace_leaves(updated, own)
+        return GradientResult(metrics, zero_packed(gradients), updated)
 
     return gradient_fn
+
+
+def replace_leaves(tree: Any, leaves: Mapping[int, Any]) -> Any:
+    """Returns a tree with other leaves at some positions."""
+    old, treedef = jax.tree.flatten(tree)
+    return treedef.unflatten(leaves.get(index, x) for index, x in enumerate(old))
 
 
 def accumulate_gradients(

@@ -5,6 +5,8 @@ from typing import Any
 
 import jax
 
+from diamond.compiler.step.accumulation import replace_leaves
+
 Tree = Any
 
 
@@ -16,8 +18,6 @@ def add_barrier(
     A barrier reads all its operands. With every gradient in it, those of frozen
     parameters would be computed and summed.
     """
-    leaves, treedef = jax.tree.flatten(tree)
-    live = {index: x for index, x in enumerate(leaves) if are_live[index]}
+    live = {i: x for i, x in enumerate(jax.tree.leaves(tree)) if are_live[i]}
     live, others = jax.lax.optimization_barrier((live, others))
-    leaves = [live.get(index, x) for index, x in enumerate(leaves)]
-    return jax.tree.unflatten(treedef, leaves), others
+    return replace_leaves(tree, live), others

@@ -66,14 +66,6 @@ def select_tables(tables: Sequence[str], strategy: Rows) -> list[str]:
     return paths
 
 
-def name_table_dims(task: Task, strategy: Rows) -> Any:
-    """Returns `task.dims`, with those of an embedding for each table by rows."""
-    named = dict.fromkeys(select_tables(task.tables, strategy), ("vocab", "embed"))
-    dims, treedef = jax.tree.flatten(task.dims, lambda x: isinstance(x, tuple))
-    pairs = zip(_list_paths(task.abstract_params()), dims, strict=True)
-    return jax.tree.unflatten(treedef, [named.get(path, x) for path, x in pairs])
-
-
 def find_lookups(task: Task, paths: Sequence[str], batch: Batch) -> list[jax.Array]:
     """Returns, for each table, the flat numbers of the rows that the loss looks up.
 

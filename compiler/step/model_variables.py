@@ -6,8 +6,11 @@ N devices train one model on different examples, they are kept consistent as fol
     batch statistics    computed over the examples of all N devices, and differentiated
                         through (per replica with `statistics = own`, in which case the
                         running averages are treated like other floats)
-    other floats        averaged after each step
-    integers            left unchanged, and must be equal on all devices
+    counts and sums     added up after each step, as are the increments of a total
+    maxima and minima   the largest or smallest of all devices
+    Flax's fp8 scales   replaced by their gradients, of which the largest counts
+    other floats        averaged, unless the model never writes them
+    other integers      left unchanged, since they do not depend on the examples
     random streams      keyed by an example's index in the global batch
 
 Variables are threaded through microbatches, so batch statistics cover one microbatch on
@@ -16,14 +19,15 @@ which `member_step.py` averages whenever the full model has been exchanged, unle
 plugin's rule keeps them.
 
 Cost: batch normalization over c channels all-reduces 2c values in the forward pass and
-again in the backward pass. Other floats take one all-reduce per axis. With N = 1,
-nothing is sent and the model is unchanged.
+again in the backward pass. Other variables take all-reduces of their size. With
+N = 1, nothing is sent and the model is unchanged.
 
 References: S. Ioffe and C. Szegedy, "Batch normalization: accelerating deep network
 training by reducing internal covariate shift", arXiv 1502.03167, 2015.
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import jax
@@ -35,6 +39,7 @@ from diamond.compiler.exchange.payloads.uncompressed import (
 )
 from diamond.compiler.exchange.wire import Wire, mesh_wire
 from diamond.compiler.plan import MeshAxis
+from diamond.compiler.plan.roles import Combination
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.task import (
     EXAMPLE_INDICES,
@@ -91,31 +96,58 @@ def add_example_indices(batch: Batch, axes: Sequence[MeshAxis]) -> Batch:
     return {EXAMPLE_INDICES: indices, **batch}  # An island may bring its own.
 
 
-def average_variables(
-    variables: Variables, model: ModelVariables, axes: Sequence[MeshAxis]
+def combine_variables(
+    variables: Variables,
+    old_variables: Variables,
+    model: ModelVariables,
+    axes: Sequence[MeshAxis],
 ) -> Variables:
-    """Averages variables over the tight axes and advances the random streams.
+    """Makes variables equal along the tight axes, and advances the random streams.
 
     Must run inside `shard_map`, once per step after the last microbatch.
 
     Args:
         variables: This device's variables after the forward pass.
-        model: Identifies the batch statistics and advances the random streams.
+        old_variables: Those before the step.
+        model: Says how to combine each, and advances the random streams.
         axes: Mesh axes, outermost first.
     """
     leaves, treedef = jax.tree.flatten(variables)
+    old_leaves = jax.tree.leaves(old_variables)
     are_statistics = jax.tree.leaves(model.are_statistics)
+    rules = model.combinations or ("mean",) * len(leaves)
     for axis in reversed(find_tight_axes(axes)):
         # Running averages of pooled statistics are already equal along the axis.
         is_pooled = _is_pooled(model, axis)
+        triples = zip(leaves, rules, are_statistics, strict=True)
         unequal = [
-            None if is_statistic and is_pooled else leaf
-            for leaf, is_statistic in zip(leaves, are_statistics, strict=True)
+            leaf
+            if rule in ("mean", "unknown") and not (is_statistic and is_pooled)
+            else None
+            for leaf, rule, is_statistic in triples
         ]
         wire = mesh_wire(axis.name, axis.size)
         with jax.named_scope(f"{SCOPE}{axis.name}.{VARIABLES_SCOPE}"):
             leaves = merge_leaves(average_floats(unequal, wire), leaves)
+            leaves = [*map(partial(_combine, axis.name), rules, leaves, old_leaves)]
     return model.start_next_step(jax.tree.unflatten(treedef, leaves))
+
+
+def _combine(axis: str, rule: Combination | None, new: Any, old: Any) -> Any:
+    """Applies any rule but the mean to one variable."""
+    if new.dtype == bool and rule in ("max", "min"):
+        return _combine(axis, rule, new.astype(jnp.int32), old).astype(bool)
+    match rule:
+        case "increments":
+            return old + jax.lax.psum(new - old, axis)
+        case "sum":
+            return jax.lax.psum(new, axis)
+        case "max" | "gradient":
+            return jax.lax.pmax(new, axis)
+        case "min":
+            flip = jnp.negative if is_float(new) else jnp.invert
+            return flip(jax.lax.pmax(flip(new), axis))
+    return new
 
 
 def average_floats(tree: Any, wire: Wire) -> Any:

@@ -73,7 +73,7 @@ from diamond.compiler.step.local_loss import make_local_loss
 from diamond.compiler.step.model_variables import (
     Variables,
     add_example_indices,
-    average_variables,
+    combine_variables,
     find_pooled_axes,
     find_tight_axes,
     with_statistics_scope,
@@ -152,6 +152,7 @@ class ShardedModel:
         )
         summing = {group.axis for group in summing_groups if group}
         self.loss_scale = 1 / math.prod(a.size for a in axes if a.name in summing)
+        self._overwritten = task.variables.overwritten if task.variables else ()
         self.pipeline = self._make_pipeline()
         self.loss = None if self.pipeline else make_local_loss(axes, groups, task)
         # Unrolled, the backward pass skips the blocks that are frozen.
@@ -312,6 +313,7 @@ class ShardedModel:
         self, params: Params, variables: Variables, batch: Batch
     ) -> GradientResult:
         """Reduces gradients over microbatches and over the replica's devices."""
+        old = variables
         metrics, gradients, variables = self._accumulate(params, variables, batch)
         gradients = self.sum_over_tokens(gradients, self.tensors)
         if self.task.logs_means:
@@ -321,7 +323,9 @@ class ShardedModel:
             # that each compiled collective can be matched to its entry in the plan.
             are_read = [tensor.needs_gradient for tensor in self.tensors]
             gradients, variables = add_barrier(gradients, are_read, variables)
-            variables = average_variables(variables, self.task.variables, self.axes)
+            variables = combine_variables(
+                variables, old, self.task.variables, self.axes
+            )
             gradients, variables = add_barrier(gradients, are_read, variables)
         return GradientResult(metrics, gradients, variables)
 
@@ -363,7 +367,7 @@ class ShardedModel:
     ) -> GradientResult:
         """Differentiates one microbatch, given full parameters."""
         if self.pipeline is None:
-            gradient_fn = make_gradient_fn(self._scaled_loss)
+            gradient_fn = make_gradient_fn(self._scaled_loss, self._overwritten)
             # Layers that are sharded over devices, as under `tensor`, would send their
             # messages once for each tile.
             may_tile = self.task.prefers_tiles and self.groups == UNSHARDED
@@ -395,8 +399,10 @@ class ShardedModel:
 
         if self.compressed is None:
             # Autodiff inserts the reduce-scatter, as the transpose of the all-gather.
-            gradient_fn = make_gradient_fn(zero.checkpoint(loss, self.remat))
-            return gradient_fn(shards, variables, batch)
+            recomputed = zero.checkpoint(loss, self.remat)
+            return make_gradient_fn(recomputed, self._overwritten)(
+                shards, variables, batch
+            )
 
         # A codec needs the local gradient before any reduction, so the gather must not
         # be transposed. The gradient is instead taken with respect to placeholders
@@ -412,7 +418,8 @@ class ShardedModel:
             jnp.zeros(find_full_tensor(tensor, self.axes).shape, leaf.dtype)
             for tensor, leaf in zip(self.tensors, leaves, strict=True)
         ]
-        gradient_fn = make_gradient_fn(zero.checkpoint(unreduced_loss, self.remat))
+        recomputed = zero.checkpoint(unreduced_loss, self.remat)
+        gradient_fn = make_gradient_fn(recomputed, self._overwritten)
         full = jax.tree.unflatten(treedef, placeholders)
         return gradient_fn(full, shards, variables, batch)
 

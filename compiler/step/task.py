@@ -24,6 +24,12 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.plan.cohort import COHORT as COHORT
+from diamond.compiler.plan.roles import (
+    ArrayRole,
+    Combination,
+    list_dims,
+    make_role_finder,
+)
 from diamond.compiler.step.mean import Mean as Mean
 from diamond.dsl.vocabulary import Call
 
@@ -147,6 +153,8 @@ class ModelVariables(NamedTuple):
         start_next_step: `variables -> variables` with the random streams advanced.
         are_statistics: Pytree of bools that marks running batch statistics.
         has_local_statistics: Whether each replica normalizes over its local batch only.
+        combinations: The `Combination` of each leaf, or None for one that is never
+            written. By default, floats have `mean` and integers `equal`.
     """
 
     init: Callable[[jax.Array], Params]
@@ -154,6 +162,12 @@ class ModelVariables(NamedTuple):
     start_next_step: Callable[[Params], Params]
     are_statistics: Any
     has_local_statistics: bool = False
+    combinations: tuple[Combination | None, ...] = ()
+
+    @property
+    def overwritten(self) -> tuple[int, ...]:
+        """The positions of the leaves whose next value is their gradient."""
+        return tuple(i for i, x in enumerate(self.combinations) if x == "gradient")
 
 
 EXAMPLE_INDICES = "diamond.places"
@@ -282,6 +296,8 @@ class Task(NamedTuple):
         optimizer: An optax transformation of the pytree that `init` returns.
         dims: Pytree with a tuple of logical dim names per parameter, such as
             `("embed", "mlp")`, or None if the names are unknown.
+        roles: Those that a trace or a group has found, of parameters and variables.
+            A pipeline's stacks have theirs beside those of the single blocks.
         module: `params -> callable model`, or None if there is no module.
         export: Converts parameters to the pytree layout of the user-facing module.
         sharded_loss: Builds the per-device loss for model-parallel device groups. None
@@ -352,6 +368,7 @@ class Task(NamedTuple):
     report: Callable[[dict[str, float]], dict[str, float]]
     optimizer: optax.GradientTransformation
     dims: Any
+    roles: Mapping[str, ArrayRole] = {}
     module: Callable[[Params], Any] | None = None
     export: Callable[[Params], Any] = lambda params: params
     sharded_loss: Callable[[ModelAxes], LossFn] | None = None
@@ -425,7 +442,8 @@ class Task(NamedTuple):
 
     def build_outer(self, call: Call, num_rounds: int) -> optax.GradientTransformation:
         """Returns the outer optimizer that `call` describes, for this model."""
-        return build_outer_optimizer(call, num_rounds, self.dims)
+        find_role = make_role_finder(self.roles, list_dims(self.dims))
+        return build_outer_optimizer(call, num_rounds, find_role)
 
     def make_unsharded_parts(self, statistics_axes: tuple[str, ...]) -> PipelineParts:
         """Returns the embedding, a block and the head of a pipeline, for one device."""

@@ -6,9 +6,8 @@ give them their own optimizer or rate. `check_group_paths` needs the parameters'
 so it runs only once the model is built.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from fnmatch import fnmatchcase
 
 from diamond.dsl.legality.finding import Finding, Fix, SchemePath, format_names
 from diamond.dsl.legality.timeline import iter_phases
@@ -17,6 +16,8 @@ from diamond.dsl.vocabulary.queries.groups import (
     find_adapted_layer,
     find_group,
     is_target,
+    name_layer,
+    selects,
 )
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Group, Train
@@ -28,10 +29,17 @@ def check_groups(scheme: Scheme) -> Iterator[Finding]:
     """Rejects groups that are empty, or whose settings could have no effect."""
     for index, group in enumerate(scheme.train.groups):
         place = (*GROUPS, str(index))
-        if not group.paths:
-            advice = 'write patterns, such as `["head/*"]`'
+        if not (group.paths or group.role):
+            advice = 'write patterns, such as `["head/*"]`, or a `role`'
             yield Finding("D156", "the group has no `paths`", place, help=advice)
-        elif group.frozen and group != Group(group.paths, frozen=True):
+        elif group.role and (
+            group.anew or (scheme.train.adapt and not group.only_describes)
+        ):
+            cause = "start parameters `anew`" if group.anew else "train beside `adapt`"
+            message = f"a group that selects by `role` cannot {cause}"
+            advice = "name them in `paths` alone"
+            yield Finding("D156", message, place, help=advice, is_unbuilt=True)
+        elif group.frozen and (group.optimizer or group.rate != 1 or group.anew):
             message = "a frozen group takes no `optimizer`, `rate` or `anew`"
             yield Finding("D156", message, place, help="remove it, or `frozen`")
         elif group.frozen or group.optimizer:
@@ -76,40 +84,65 @@ def check_group_optimizers(
                 )
 
 
-def check_group_paths(train: Train, paths: Sequence[str]) -> Iterator[Finding]:
-    """Checks the patterns of groups and of LoRA against a built model's parameters."""
+def check_group_paths(train: Train, roles: Mapping[str, str]) -> Iterator[Finding]:
+    """Checks groups and LoRA's targets against the role of each parameter, by path."""
+    paths = [*roles]
     if train.adapt is not None:
-        layers = [x for x in map(find_adapted_layer, paths) if x is not None]
-        names = [
-            x.rpartition("/")[0] for x in paths if x.endswith(("/kernel", "/weight"))
-        ]
-        for position, pattern in enumerate(train.adapt.targets or ["*"]):
-            if not any(is_target(layer, [pattern]) for layer in layers):
-                message = f'`targets` of `lora`: "{pattern}" matches no linear layer'
-                shown = format_names(names, similar_to=pattern) if names else "none"
-                where = ("train", "adapt", "targets", str(position))
-                advice = f"layers with a `kernel` or a `weight`: {shown}"
-                # `peft` matches the end of a layer's name, which it writes with dots.
-                longer = f"*/{pattern.replace('.', '/')}"
-                if any(is_target(f"{name}/", [longer]) for name in names):
-                    advice = f'a pattern matches the whole path, so write "{longer}"'
-                yield Finding("D088", message, where, help=advice)
+        yield from _check_targets(train.adapt.targets, roles)
     for index, group in enumerate(train.groups):
-        for position, pattern in enumerate(group.paths):
-            place = (*GROUPS, str(index), "paths", str(position))
-            matches = [path for path in paths if fnmatchcase(path, pattern)]
-            if not matches:
-                message = f'`group`: "{pattern}" matches no parameter of the model'
+        for position, pattern in enumerate(group.paths or ["*"]):
+            field = ("paths", str(position)) if group.paths else ("role",)
+            place, own = (*GROUPS, str(index), *field), replace(group, paths=(pattern,))
+            matches = [path for path in paths if selects(own, path, roles[path])]
+            subject = f'"{pattern}"' if group.paths else f"`role = {group.role}`"
+            # A corrected parameter has lost the role by which it was selected.
+            if not matches and not (group.role and group.treat_as):
+                message = f"`group`: {subject} matches no parameter of the model"
                 advice = f"names are {format_names(paths, similar_to=pattern)}"
+                if group.role:
+                    advice = "`explain --show equations` lists the role of each"
                 yield Finding("D088", message, place, help=advice)
-            elif all(find_group(train, path) is not group for path in matches):
-                message = f'earlier groups take all that "{pattern}" matches'
+            elif not group.only_describes and all(
+                find_group(train, path, roles[path]) is not group for path in matches
+            ):
+                message = f"earlier groups take all that {subject} matches"
                 advice = "the first match counts, so put the narrower group first"
                 yield Finding("D156", message, place, help=advice)
     freezes = any(group.frozen for group in train.groups)
-    if freezes and all(find_group(train, path).frozen for path in paths):
+    if freezes and all(find_group(train, *pair).frozen for pair in roles.items()):
         advice = "leave some out of the frozen groups"
         yield Finding("D156", "all parameters are frozen", GROUPS, help=advice)
+
+
+def _check_targets(
+    targets: Sequence[str], roles: Mapping[str, str]
+) -> Iterator[Finding]:
+    """Reports each pattern of `lora` that has given no layer an adapter."""
+    adapted = [x for x in map(find_adapted_layer, roles) if x is not None]
+    names = [
+        name_layer(path)[:-1]
+        for path, role in roles.items()
+        if role in ("matrix", "head") and find_adapted_layer(path) is None
+    ]
+    if not (targets or adapted):
+        advice = (
+            "give it `targets`"
+            if names
+            else "name one with `treat_as = matrix` in a group"
+        )
+        message = "`lora` finds no linear layer in the model, beside any `head`"
+        yield Finding("D088", message, ("train", "adapt"), help=advice)
+    for position, pattern in enumerate(targets):
+        if not any(is_target(layer, [pattern]) for layer in adapted):
+            message = f'`targets` of `lora`: "{pattern}" matches no linear layer'
+            shown = format_names(names, similar_to=pattern) if names else "none"
+            advice = f"the model's linear layers: {shown}"
+            # `peft` matches the end of a layer's name, which it writes with dots.
+            longer = f"*/{pattern.replace('.', '/')}"
+            if any(is_target(f"{name}/", [longer]) for name in names):
+                advice = f'a pattern matches the whole path, so write "{longer}"'
+            where = ("train", "adapt", "targets", str(position))
+            yield Finding("D088", message, where, help=advice)
 
 
 def check_stack(

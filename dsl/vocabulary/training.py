@@ -33,6 +33,7 @@ def _duration_arg(doc: str, default: int | None) -> Any:
 HazardKind = Literal[
     "split_loss",
     "split_statistics",
+    "split_state",
     "held_out_dropout",
     "repeated_draws",
     "integer_overflow",
@@ -49,6 +50,10 @@ HazardKind = Literal[
 ]
 
 
+# The roles of parameters that a scheme can name (`compiler/plan/roles.py`).
+ROLES = ("matrix", "head", "table", "vector", "buffer")
+
+
 @record
 class Group(Term):
     """Parameters that are trained in a way of their own, and whole under `adapt`.
@@ -56,6 +61,9 @@ class Group(Term):
     `rate` multiplies the optimizer's updates, weight decay included. A `frozen`
     parameter has no gradient or optimizer state and is never exchanged, but the running
     statistics of a frozen batch normalization are still updated.
+
+    The first group that matches a parameter counts. One that sets only `treat_as` or
+    `precision` leaves the parameter to later groups, and to `adapt`.
 
     An `optimizer=` that you pass from Python replaces the optimizer of `train`, and not
     those of groups. Populations and adaptive periods also use only the optimizer of
@@ -70,13 +78,34 @@ class Group(Term):
         >>> train = Train(groups=[Group(["embed*"], frozen=True)])
     """
 
-    paths: tuple[str, ...] = arg("glob patterns for the paths of its parameters")
+    paths: tuple[str, ...] = arg(
+        "glob patterns for the paths of its parameters", default=()
+    )
     optimizer: Call | None = arg(
         "replaces the optimizer of `train`", default=None, family="optimizer"
     )
     rate: float = arg("multiplies the optimizer's updates", default=1.0, minimum=0.0)
     frozen: bool = arg("whether they keep their first values", default=False)
     anew: bool = arg("whether they start without `pretrained`", default=False)
+    role: str | None = arg(
+        "takes only the parameters with this role, which `explain` shows",
+        default=None,
+        choices=ROLES,
+    )
+    treat_as: str | None = arg("corrects their role", default=None, choices=ROLES)
+    precision: str | None = arg(
+        "the type in which the model gets them under `precision = bf16`; by default "
+        "that is `fp32` for a buffer, and `bf16` for all others",
+        default=None,
+        choices=("fp32", "bf16"),
+    )
+
+    @property
+    def only_describes(self) -> bool:
+        """Whether it sets `treat_as` or `precision`, and nothing about training."""
+        is_default = self.optimizer is None and self.rate == 1
+        describes = self.treat_as is not None or self.precision is not None
+        return describes and is_default and not (self.frozen or self.anew)
 
 
 @record

@@ -130,7 +130,9 @@ def _build_task(
 ) -> BuiltTask:
     def make_task(parts: UserParts) -> Task:
         try:
-            task = parts.make_task(scheme, *examples, cuts_blocks=cuts_blocks)
+            task = parts.make_task(
+                scheme, *examples, cuts_blocks=cuts_blocks, kept=options.rules.roles
+            )
         except NameError as error:
             if (axis := find_unbound_axis(error)) is None:
                 raise

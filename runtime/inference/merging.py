@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from diamond.compiler.kernels.quantized_matmul.packing import Packing
-from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY
+from diamond.dsl.vocabulary.queries.groups import ADAPTER_KEY, ADAPTER_SUFFIX
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.base.weights.lazy import Deferred, Index, Weights
 from diamond.runtime.core.models.adapters import is_adapter_param
@@ -54,6 +54,9 @@ def convert_weights(
             # PyTorch's `weight` has its outputs first.
             factors = (a, b) if leaf == "kernel" else (b, a)
             tensor = _merge(tensor.astype(own), lora.alpha / lora.rank, *factors)
+        if lora and (beside := f"{name}{ADAPTER_SUFFIX}.") + "a" in tensors:
+            factors = tensors[f"{beside}a"], tensors[f"{beside}b"]
+            tensor = _merge_beside(tensor.astype(own), lora.alpha / lora.rank, *factors)
         if lora and name in rows:
             source, dim = rows[name]
             tensor = _replace_rows(
@@ -90,6 +93,20 @@ def _merge(kernel: Any, scale: float, left: Any, right: Any) -> Deferred:
         return merged.reshape(values.shape)
 
     return Deferred(kernel.shape, kernel.dtype, read)
+
+
+def _merge_beside(matrix: Any, scale: float, a: Any, b: Any) -> Deferred:
+    """Adds the update of factors in the layout of `traced_adapters.py`."""
+
+    def read(index: Index) -> Any:
+        def select(x: Any) -> Any:
+            pairs = zip(index, x.shape, strict=False)
+            return x[*(slice(None) if size == 1 else at for at, size in pairs), :]
+
+        update = np.einsum("...r,...r->...", select(a), select(b), optimize=True)
+        return (matrix[index] + scale * update).astype(matrix.dtype)
+
+    return Deferred(matrix.shape, matrix.dtype, read)
 
 
 def _replace_rows(table: Any, dim: int, tokens: tuple[int, ...], rows: Any) -> Deferred:

@@ -59,6 +59,7 @@ from diamond.runtime.core.models.functional import (
 )
 from diamond.runtime.core.models.mixture import lift_capacity
 from diamond.runtime.core.models.modes import evaluating
+from diamond.runtime.core.models.traced_adapters import apply_adapters
 from diamond.runtime.core.tasks.built_in import count_categories
 from diamond.runtime.core.tasks.user_code.user_parts import UserParts
 from diamond.runtime.core.training.evaluation.evaluations import find_best_step
@@ -355,6 +356,7 @@ def _functionalize_narrow(model: UserModel, run: TrainedRun) -> FunctionalModule
     precision = "fp32" if train.precision == "bf16" else train.precision
     pack = partial(pack_base, packings=packings, precision=precision)
     module = functionalize(select_submodule(adapt_model(model, train), pack))
+    module = apply_adapters(module, train.adapt) if train.adapt else module
 
     def widen(keys: tuple[Any, ...], x: Any) -> Any:
         name = ".".join(key.key for key in keys)

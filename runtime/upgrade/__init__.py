@@ -18,7 +18,7 @@ A run directory has had these formats:
     5   frozen parameters that are left to the pretrained model, and the run's place
     6   digests of the user's code
     7   padded shards, the states of loaders, and blocks that are no plain list
-    8   other defaults of the scheme, and an `inputs_id`
+    8   other defaults of the scheme, an `inputs_id`, and the roles of arrays
 
 An imported folder of format 1 names no blocks and no labels, and a `pretrained.json` of
 format 1 has no digests by BLAKE3. Both are read as they are.

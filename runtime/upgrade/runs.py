@@ -32,19 +32,21 @@ from diamond.runtime.base.storage.run_layout import (
     MAX_INPUTS_BYTES,
     PADDED,
     PRIVACY_FILE,
+    ROLES,
     RunDirectory,
     format_step_name,
 )
 from diamond.runtime.base.storage.untrusted_json import check_type, parse_json
 from diamond.runtime.base.storage.visibility import refresh
 from diamond.runtime.base.system.notes import NoteFn, as_warning
-from diamond.runtime.core.data.rules import Rules
+from diamond.runtime.core.data.rules import KeptRoles, Rules
 from diamond.runtime.upgrade.former_defaults import (
     LAST_FORMAT,
     describe_kept,
     state_former_defaults,
     state_row_length,
 )
+from diamond.runtime.upgrade.former_roles import choose_guess
 
 # Under this key, `inputs.json` has the format in which its run began. A checkpoint has
 # its own format under the same key, but is deleted as the run trains on.
@@ -60,12 +62,14 @@ class Origin(NamedTuple):
         holds_fp32: Whether it has checkpoints, with all parameters in fp32.
         unpadded: The size of each axis along which its last checkpoint has shards
             without padding. None stands for all axes, at any size.
+        roles: The roles of its model's arrays, as its last checkpoint has them.
     """
 
     format: int | None = None
     protects_rows: bool = False
     holds_fp32: bool = False
     unpadded: Mapping[str, int] | None = {}
+    roles: Mapping[str, Any] = {}
 
     def began_by(self, number: int) -> bool:
         """Returns whether the run began in the format `number`, or before."""
@@ -112,6 +116,9 @@ class Origin(NamedTuple):
             omits_first_tokens=self.began_by(4) and scheme.train.privacy is not None,
             holds_fp32=self.holds_fp32,
             is_unpadded=bool(sizes) and is_unpadded,
+            roles=KeptRoles(
+                self.roles, choose_guess(scheme) if self.began_by(7) else None
+            ),
         )
 
 
@@ -134,6 +141,7 @@ def read_origin(run_dir: Path) -> Origin:
         protects_rows=_has_sampled_rows(run_dir),
         holds_fp32=_holds_fp32(manifests),
         unpadded=_list_unpadded_axes(manifests),
+        roles=_read_roles(manifests),
     )
 
 
@@ -255,4 +263,11 @@ def _list_unpadded_axes(manifests: list[dict[str, Any]]) -> dict[str, int]:
             .get(f"parallelism over {name}", "")
             .startswith(("zero", "tensor"))
         }
+    return {}
+
+
+def _read_roles(manifests: list[dict[str, Any]]) -> dict[str, Any]:
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        meta = max(manifests, key=lambda contents: contents["step"])["meta"]
+        return check_type(dict, meta[ROLES])
     return {}

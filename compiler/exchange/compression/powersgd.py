@@ -8,8 +8,9 @@ The N replicas approximate the mean y of their gradients v_i by a product of ran
     y   = P Q^T
     e_i <- M_i - P (M_i^T P)^T
 
-Q starts as noise shared by all replicas and warm-starts the next exchange. A tensor
-with more than two dims is reshaped to the matrix that minimizes n + m.
+Q starts as noise shared by all replicas and warm-starts the next exchange. A tensor of
+a traced model is read by its role: each matrix of a stack has factors of its own, with
+n inputs and m outputs. Any other is reshaped to the matrix that minimizes n + m.
 
 Cost: r (n + m) values per tensor instead of n m. Two all-reduces cover all tensors and
 send 2 b r (n + m) (N-1)/N bytes for values of b bytes. Memory: one copy of the values
@@ -27,10 +28,13 @@ bounded on each replica.
 """
 
 import math
+from collections.abc import Mapping
+from functools import partial
 from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
+import numpy as np
 
 from diamond.compiler.exchange.contract import Compressor, Leaves, Shape, map_with_index
 from diamond.compiler.exchange.payloads.low_rank import (
@@ -45,13 +49,14 @@ from diamond.compiler.exchange.payloads.per_tensor import (
 )
 from diamond.compiler.exchange.payloads.uncompressed import skip_vectors
 from diamond.compiler.exchange.wire import Wire
+from diamond.compiler.plan.roles import ArrayRole
 
 
 class PowerSgdState(NamedTuple):
     """Per-member PowerSGD state.
 
     Attributes:
-        right_factors: The factor Q, `[m, r]` per tensor, identical on all members.
+        right_factors: The factor Q, `[m, r]` per matrix, identical on all members.
         residual: Residual e, shaped like the values, or None without feedback.
     """
 
@@ -59,13 +64,20 @@ class PowerSgdState(NamedTuple):
     residual: Leaves | None
 
 
-def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compressor:
+def powersgd(
+    *,
+    rank: int = 1,
+    feedback: bool = True,
+    seed: int = 0,
+    roles: Mapping[int, ArrayRole] = {},
+) -> Compressor:
     """Returns a compressor that approximates each tensor's mean at low rank.
 
     Args:
         rank: Rank r of the approximation.
         feedback: Whether to carry the approximation error over to the next exchange.
         seed: Seed of the initial Q. Must be the same on all members.
+        roles: Those that are known, by the position of the leaf.
 
     Example:
         >>> compressor = powersgd(rank=2)
@@ -83,8 +95,26 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         return f"less than twice as large as factors of rank {rank}"
 
     def sample_right_factor(leaf_index: int, leaf: jax.Array) -> jax.Array:
-        n, m = _choose_matrix_shape(leaf.shape)
-        return sample_matrix(seed, leaf_index, (m, min(rank, n, m)), leaf.dtype)
+        *stack, n, m = jax.eval_shape(partial(to_matrices, leaf_index), leaf).shape
+        # The order in which a library lists its leaves must not change a step.
+        number = 0 if leaf_index in roles else leaf_index
+        factor = sample_matrix(seed, number, (m, min(rank, n, m)), leaf.dtype)
+        return jnp.broadcast_to(factor, (*stack, *factor.shape))
+
+    def to_matrices(leaf_index: int, leaf: jax.Array) -> jax.Array:
+        if (role := roles.get(leaf_index)) is None:
+            return leaf.reshape(_choose_matrix_shape(leaf.shape))
+        return leaf.transpose(role.order_dims(leaf.ndim)).reshape(
+            role.fold_shape(leaf.shape)
+        )
+
+    def to_leaves(matrices: Leaves, like: Leaves) -> Leaves:
+        def to_leaf(leaf_index: int, x: jax.Array) -> jax.Array:
+            shape, role = like[leaf_index].shape, roles.get(leaf_index)
+            order = role.order_dims(len(shape)) if role else range(len(shape))
+            return x.reshape([shape[dim] for dim in order]).transpose(np.argsort(order))
+
+        return map_with_index(to_leaf, matrices)
 
     def init(values: Leaves) -> PowerSgdState:
         right = map_with_index(sample_right_factor, values)
@@ -95,27 +125,24 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
     ) -> tuple[Leaves, PowerSgdState]:
         """Runs one power iteration and returns the low-rank mean P Q^T."""
         del pattern
-        matrices = jax.tree.map(
-            lambda v: v.reshape(_choose_matrix_shape(v.shape)),
-            add_residual(values, state.residual),
-        )
+        matrices = map_with_index(to_matrices, add_residual(values, state.residual))
         # The first all-reduce yields P, `[n, r]`, and the second Q, `[m, r]`.
         products = jax.tree.map(matmul, matrices, state.right_factors)
-        left = jax.tree.map(gram_schmidt, average_in_one_message(products, wire))
-        local_right = jax.tree.map(lambda v, p: matmul(v.T, p), matrices, left)
+        left = jax.tree.map(_orthonormalize, average_in_one_message(products, wire))
+        local_right = jax.tree.map(lambda v, p: matmul(v.mT, p), matrices, left)
         # A zero column of P would zero the same column of Q for all later iterations,
         # so keep the previous column in that case.
         right = jax.tree.map(
-            lambda p, q, old_q: jnp.where(jnp.any(p != 0, axis=0), q, old_q),
+            lambda p, q, old_q: jnp.where(jnp.any(p != 0, -2, keepdims=True), q, old_q),
             left,
             average_in_one_message(local_right, wire),
             state.right_factors,
         )
-        means = jax.tree.map(_reconstruct, left, right, values)
+        means = to_leaves(jax.tree.map(_reconstruct, left, right), values)
         if not feedback:
             return means, PowerSgdState(right, None)
-        decoded = jax.tree.map(_reconstruct, left, local_right, values)
-        residual = jax.tree.map(lambda v, c: v.reshape(c.shape) - c, matrices, decoded)
+        decoded = jax.tree.map(_reconstruct, left, local_right)
+        residual = to_leaves(jax.tree.map(jnp.subtract, matrices, decoded), values)
         return means, PowerSgdState(right, residual)
 
     return Compressor(
@@ -125,6 +152,7 @@ def powersgd(*, rank: int = 1, feedback: bool = True, seed: int = 0) -> Compress
         route="sum",
         reason="an all-reduce can sum the factors",
         skip_reason=skip_reason,
+        reads_roles=True,
     )
 
 
@@ -135,9 +163,14 @@ def _choose_matrix_shape(shape: Shape) -> tuple[int, int]:
     return min(shapes, key=sum)
 
 
-def _reconstruct(left: jax.Array, right: jax.Array, template: jax.Array) -> jax.Array:
-    """Returns P Q^T in the shape of `template`."""
-    return matmul(left, right.T).reshape(template.shape)
+def _orthonormalize(x: jax.Array) -> jax.Array:
+    columns: jax.Array = (jax.vmap(gram_schmidt) if x.ndim > 2 else gram_schmidt)(x)
+    return columns
+
+
+def _reconstruct(left: jax.Array, right: jax.Array) -> jax.Array:
+    """Returns P Q^T."""
+    return matmul(left, right.mT)
 
 
 def _format_equations(rank: int, feedback: bool) -> tuple[str, ...]:

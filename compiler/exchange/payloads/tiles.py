@@ -61,7 +61,9 @@ def find_tiling(tensor: TensorSpec, max_side: int) -> Tiling:
     shape, dims = tensor.shape, tensor.dims
     while dims and dims[0] in _STACKING_DIMS:
         shape, dims = shape[1:], dims[1:]
-    if len(shape) < 2 or (dims and _OUTPUT_DIMS.issuperset(dims)):
+    if sides := tensor.role and tensor.role.find_sides(tensor.shape):
+        shape, num_inputs = sides, sides[0]
+    elif len(shape) < 2 or (dims and _OUTPUT_DIMS.issuperset(dims)):
         num_inputs = 1
     elif dims[:1] in (("embed",), ("outputs",)):  # PyTorch's matrix is transposed.
         num_inputs = shape[0]

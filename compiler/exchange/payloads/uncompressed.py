@@ -73,7 +73,10 @@ def find_uncompressed(
     reasons = {}
     for index, tensor in enumerate(tensors):
         is_excluded = any(fnmatchcase(tensor.path, pattern) for pattern in exclude)
-        reason = "excluded" if is_excluded else compressor.skip_reason(tensor.shape)
+        shape, role = tensor.shape, tensor.role
+        if role and isinstance(compressor, Compressor) and compressor.reads_roles:
+            shape = role.fold_shape(shape)[1:] if role.has_matrices else shape[:1]
+        reason = "excluded" if is_excluded else compressor.skip_reason(shape)
         if reason:
             reasons[index] = reason
     return reasons

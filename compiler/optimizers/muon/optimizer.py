@@ -1,4 +1,4 @@
-"""Muon for the hidden matrices, and AdamW for all other parameters.
+"""Muon for the parameters whose role is `matrix`, and AdamW for all others.
 
     m <- beta m + (1 - beta) g
     u  = orthogonalize(beta m + (1 - beta) g), or of m without `nesterov`
@@ -7,7 +7,11 @@
 m and g are corrected for their bias. `scale` is sqrt(max(1, outputs / inputs)), or
 `consistent_rms` sqrt(max(inputs, outputs)).
 
-The arguments, the state and, up to rounding, the updates are those of
+optax goes by rank: it would orthogonalize the embedding and the head, and leave the
+attention kernels, which have a dim for the heads, to Adam. Muon is meant for the hidden
+matrices alone, each matrix of a stack by itself.
+
+Otherwise the arguments, the state and, up to rounding, the updates are those of
 `optax.contrib.muon`. Here matrices of one shape are orthogonalized together. If they
 are sharded, so is m, and `compiler/parallelism/whole_matrices.py` states what is sent.
 
@@ -26,23 +30,18 @@ import jax.numpy as jnp
 import optax
 from optax import Params, contrib
 
-from diamond.compiler.optimizers.muon.matrices import (
-    format_path,
-    list_dims,
-    make_matrix_finder,
-)
 from diamond.compiler.optimizers.muon.newton_schulz import (
     PRECONDITIONINGS,
     orthogonalize,
 )
-from diamond.compiler.parallelism.whole_matrices import Arrays, ParamLayout
-from diamond.compiler.plan import LAYERS
+from diamond.compiler.parallelism.whole_matrices import Arrays, MatrixDims, ParamLayout
+from diamond.compiler.plan.roles import RoleFinder, Roles, format_path, guess_by_rank
 
 
 def muon(
     learning_rate: optax.ScalarOrSchedule,
     *,
-    dims: Any = None,
+    find_role: RoleFinder = guess_by_rank,
     layout: ParamLayout | None = None,
     ns_steps: int = 5,
     beta: float = 0.95,
@@ -59,7 +58,7 @@ def muon(
     adam_learning_rate: optax.ScalarOrSchedule | None = None,
     consistent_rms: float | None = None,
 ) -> optax.GradientTransformation:
-    """Builds `muon(...)` of a scheme, for a model with the tree of dim names `dims`.
+    """Builds `muon(...)` of a scheme, for a model whose roles `find_role` tells.
 
     With a `layout`, it updates one device's shards, inside `shard_map`.
 
@@ -71,14 +70,16 @@ def muon(
     if preconditioning not in PRECONDITIONINGS:
         raise ValueError(f"Unknown preconditioning {preconditioning}")
     shards = layout or ParamLayout()
-    find_matrices = make_matrix_finder(dims)
 
     def label(params: Params) -> Any:
-        return jax.tree.map(
-            lambda _, matrix: "adam" if matrix is None else "muon",
-            params,
-            find_matrices(params),
-        )
+        def choose(keys: tuple[Any, ...], x: Any) -> str:
+            return (
+                "muon"
+                if find_role(format_path(keys), x.ndim).kind == "matrix"
+                else "adam"
+            )
+
+        return jax.tree.map_with_path(choose, params)
 
     def update(
         gradients: Params, state: contrib.MuonState, params: Params = None
@@ -87,8 +88,8 @@ def muon(
         directions, state = _update_momentum(gradients, state, beta, nesterov)
         pairs, treedef = jax.tree.flatten_with_path(directions)
         arrays = {format_path(keys): x for keys, x in pairs}
-        found = jax.tree.leaves(find_matrices(directions), is_leaf=_is_matrix)
-        matrices = dict(zip(arrays, found, strict=True))
+        roles = {path: find_role(path, x.ndim) for path, x in arrays.items()}
+        matrices = {path: (role.inputs, role.outputs) for path, role in roles.items()}
         iterate = functools.partial(
             orthogonalize,
             coefficients=state.ns_coeffs,
@@ -98,7 +99,7 @@ def muon(
         )
         updates = shards.map_matrices(iterate, arrays, matrices)
         if adaptive:
-            updates = _scale_by_dual_norms(arrays, updates, dims, shards)
+            updates = _scale_by_dual_norms(arrays, updates, roles, shards)
         leaves = []
         for path, matrix in matrices.items():
             shape = shards.get_whole_shape(path, arrays[path])
@@ -126,10 +127,6 @@ def muon(
     return optax.partition({"muon": for_matrices, "adam": for_others}, label)
 
 
-def _is_matrix(node: Any) -> bool:
-    return isinstance(node, contrib.MuonDimensionNumbers)
-
-
 def _update_momentum(
     gradients: Params, state: contrib.MuonState, beta: float, nesterov: bool
 ) -> tuple[Params, contrib.MuonState]:
@@ -148,22 +145,24 @@ def _update_momentum(
 
 
 def _scale_by_dual_norms(
-    directions: Arrays, updates: Arrays, dims: Any, shards: ParamLayout
+    directions: Arrays, updates: Arrays, roles: Roles, shards: ParamLayout
 ) -> dict[str, jax.Array]:
-    """Multiplies each parameter's update by its dot product with the direction."""
-    dims_by_path = list_dims(dims)
-    products = {}
-    for path, x in directions.items():
-        # Each layer of a pipeline's stack counts as a parameter.
-        first = 1 if LAYERS in dims_by_path.get(path, ())[:1] else 0
-        summed = tuple(range(first, x.ndim))
-        products[path] = jnp.sum(x.conj() * updates[path], summed, keepdims=True)
-    norms = shards.sum_over_shards(products)
+    """Multiplies each layer's update by its dot product with the direction."""
+    summed = {}
+    for path, role in roles.items():
+        # A built-in layer counts as a whole, even if it holds several matrices.
+        whole = tuple(range(role.is_stacked, directions[path].ndim))
+        summed[path] = role.inputs + role.outputs if role.source == "found" else whole
+    products = {
+        path: jnp.sum(x.conj() * updates[path], summed[path], keepdims=True)
+        for path, x in directions.items()
+    }
+    norms = shards.sum_over_shards(products, summed)
     return {path: norm * updates[path] for path, norm in norms.items()}
 
 
 def _compute_scale(
-    shape: tuple[int, ...], matrix: contrib.MuonDimensionNumbers, rms: float | None
+    shape: tuple[int, ...], matrix: MatrixDims, rms: float | None
 ) -> float:
     inputs, outputs = (math.prod(shape[dim] for dim in dims) for dims in matrix)
     if rms is None:

@@ -5,6 +5,7 @@ their own optimizer. Under LoRA (`train.adapt`), all but the adapters are frozen
 default.
 """
 
+import re
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
 
@@ -13,9 +14,15 @@ from diamond.dsl.vocabulary.training import Group, Train
 # A layer holds its two LoRA matrices, `a` and `b`, in the attribute of this name, which
 # thus appears in their paths.
 ADAPTER_KEY = "adapter"
+# A matrix that no such layer holds has them beside it, under its name with this ending.
+ADAPTER_SUFFIX = f"_{ADAPTER_KEY}"
+_FACTOR = re.compile(rf"(.*?)(?:(?:^|/)(?:kernel_|weight_)?|_){ADAPTER_KEY}/[ab]")
 # This parameter of an embedding or a head has the vectors of the `tokens` of `lora`.
 TOKEN_ROWS = "token_rows"
-_HEADS = ("head", "lm_head", "embed_out", "classifier", "score")
+# These are the names that Diamond, `transformers` and timm give to heads. `all-linear`
+# leaves out only the first row, as in `peft`.
+_LAST_LAYERS = ("head", "lm_head", "embed_out", "classifier", "score")
+_HEADS = frozenset({*_LAST_LAYERS, "qa_outputs", "router", "wg"})
 # The library `peft` selects layers by their last name in `transformers`. These are the
 # layers of the built-in `transformer` that hold them, some together with others.
 _LAYERS_OF_PEFT = {
@@ -42,10 +49,28 @@ _LAYERS_OF_MIXTURES = {
 _DEFAULT_GROUPS = {x: Group((), frozen=x) for x in (False, True)}
 
 
+def is_head(path: str) -> bool:
+    """Whether a path lies in a head or a router, whose outputs are compared."""
+    return not _HEADS.isdisjoint(path.split("/"))
+
+
+def name_layer(path: str) -> str:
+    """Returns what `targets` calls a matrix, as `up/` for `up/kernel` or for `up`."""
+    layer, _, name = path.rpartition("/")
+    layer = layer if name in ("kernel", "weight") else path
+    return layer and f"{layer}/"
+
+
 def find_adapted_layer(path: str) -> str | None:
-    """Returns the layer of a LoRA matrix, as `up/` for `up/adapter/a`, or else None."""
-    layer, _, factor = f"/{path}".rpartition(f"/{ADAPTER_KEY}/")
-    return f"{layer}/"[1:] if factor in ("a", "b") else None
+    """Returns the layer of a LoRA matrix, or None for any other parameter.
+
+    Example:
+        >>> paths = "up/adapter/a", "up/kernel_adapter/b", "up_adapter/a", "up/b"
+        >>> [*map(find_adapted_layer, paths)]
+        ['up/', 'up/', 'up/', None]
+    """
+    found = _FACTOR.fullmatch(path) if ADAPTER_KEY in path else None
+    return (found[1] and f"{found[1]}/") if found else None
 
 
 def is_token_rows(path: str) -> bool:
@@ -72,7 +97,7 @@ def is_target(layer: str, patterns: Iterable[str]) -> bool:
         for name, own in _LAYERS_OF_MIXTURES.items()
         if name == last or names[0].endswith(own)
     ]
-    if last not in _HEADS:
+    if last not in _LAST_LAYERS:
         exact.append("all-linear")
     return any(
         pattern in exact or any(fnmatchcase(name, pattern) for name in names)
@@ -80,10 +105,23 @@ def is_target(layer: str, patterns: Iterable[str]) -> bool:
     )
 
 
-def find_group(train: Train, path: str) -> Group:
-    """Returns the first group that matches a parameter's path.
+def is_adapted(layer: str, patterns: Iterable[str]) -> bool:
+    """Like `is_target`, but no pattern at all selects each layer other than `head`."""
+    return is_target(layer, patterns) or not (patterns or layer == "head/")
 
-    If none matches, the result is a default group, which has no `paths`.
+
+def selects(group: Group, path: str, role: str | None = None) -> bool:
+    """Whether a group matches a parameter. Without its `role`, none by role does."""
+    is_named = any(fnmatchcase(path, pattern) for pattern in group.paths or ["*"])
+    return is_named and group.role in (None, role)
+
+
+def find_group(train: Train, path: str, role: str | None = None) -> Group:
+    """Returns the first group that matches a parameter, and says how to train it.
+
+    If none matches, the result is a default group, which has no `paths`. The groups
+    that select by role cannot change what is adapted or loaded, so code that asks for
+    that needs no `role`.
     """
     is_frozen = False
     if train.adapt is not None:
@@ -94,6 +132,6 @@ def find_group(train: Train, path: str) -> Group:
             # blocks the same structure, so it is never trained.
             return _DEFAULT_GROUPS[True]
     for group in train.groups:
-        if any(fnmatchcase(path, pattern) for pattern in group.paths):
+        if not group.only_describes and selects(group, path, role):
             return group
     return _DEFAULT_GROUPS[is_frozen]

@@ -82,6 +82,8 @@ ARCHIVED, BRANCHED_AT = "archived", "branched_at"
 FORMER_BEST = "former_best"
 # And true if `zero` or `tensor` pad the parameters that their devices do not divide.
 PADDED = "padded"
+# And this has the roles that a trace or a group has found for the model's arrays.
+ROLES = "roles"
 # A branch also records a digest of the checkpoint that it has started from.
 BRANCHED_FROM = "branched_from"
 # A site that is one stage of a served pipeline records the index of that stage.

@@ -3,13 +3,30 @@
 A new run has the defaults. `upgrade/runs.py` chooses the rules of a stored one.
 """
 
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from diamond.dsl.vocabulary.base.arguments import Unlisted
 from diamond.dsl.vocabulary.data import Table
 from diamond.dsl.vocabulary.queries.regime import find_regime
 from diamond.runtime.core.data.place import Place
+
+
+class KeptRoles(NamedTuple):
+    """The roles of the arrays of a user's model, which the stored state fits.
+
+    Attributes:
+        stored: Those in the last checkpoint, which replace what a trace finds today.
+        guess: `(roles, dims) -> roles`, for a run that has read none from a trace. It
+            gets those that the names suggest, and the names of the dims by path.
+    """
+
+    stored: Mapping[str, Any] = {}
+    guess: Callable[[Any, Any], Any] | None = None
+
+
+NEW_RUN = KeptRoles()
 
 
 class Rules(NamedTuple):
@@ -39,6 +56,7 @@ class Rules(NamedTuple):
         holds_fp32: Frozen parameters stay in fp32 under `precision = bf16`.
         is_unpadded: `zero` and `tensor` keep a parameter whole if their devices divide
             no dim of it. The state of rules and codecs is stored in that layout.
+        roles: What the arrays of a user's model are.
     """
 
     place: Place = Place()
@@ -53,6 +71,7 @@ class Rules(NamedTuple):
     omits_first_tokens: bool = False
     holds_fp32: bool = False
     is_unpadded: bool = False
+    roles: KeptRoles = NEW_RUN
 
 
 CURRENT = Rules()

@@ -6,7 +6,9 @@ Each linear layer keeps its kernel W frozen and trains two small factors A and B
 
 A starts random and B starts at zero, so adding adapters does not change the model's
 output. Frozen parameters need no gradients, optimizer state or communication. Use
-`add_adapters` on the model. `inference/merging.py` turns the result into plain weights.
+`add_adapters` on the model, for the layers that hold a `kernel` or are PyTorch's.
+`traced_adapters.py` adapts all other matrices, and `inference/merging.py` turns the
+result into plain weights.
 
 Reference: E. Hu, Y. Shen, P. Wallis, Z. Allen-Zhu, Y. Li, S. Wang, L. Wang and W. Chen,
 "LoRA: low-rank adaptation of large language models", arXiv 2106.09685, 2021.
@@ -28,6 +30,7 @@ from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
 from diamond.dsl.vocabulary.models import Lora
 from diamond.dsl.vocabulary.queries.groups import (
     find_adapted_layer,
+    is_adapted,
     is_target,
     is_token_rows,
 )
@@ -222,7 +225,12 @@ def _find_targets(module: nnx.Module, patterns: Sequence[str]) -> list[Any]:
     nodes = {"".join(f"{k}/" for k in path): x for path, x in nnx.iter_graph(module)}
     if taken := [name for name in nodes if find_adapted_layer(name[:-1]) is not None]:
         raise ValueError(f"`adapt` needs the name `{taken[0][:-1]}`: rename that part")
-    fields = {name: vars(x) for name, x in nodes.items() if isinstance(x, nnx.Module)}
+    # A module of Linen reads its arrays from `vars`, and not as attributes.
+    fields = {
+        name: vars(x)
+        for name, x in nodes.items()
+        if isinstance(x, nnx.Module) and not isinstance(x, nnx.bridge.ToNNX)
+    }
     uses = Counter(id(x) for values in fields.values() for x in values.values())
     # A loop needs equal blocks, so all get an adapter where one does. Those that are
     # no targets stay frozen at zero.
@@ -231,11 +239,7 @@ def _find_targets(module: nnx.Module, patterns: Sequence[str]) -> list[Any]:
         for name, values in fields.items()
         if isinstance(values.get("kernel"), nnx.Param) and values["kernel"].ndim > 1
     }
-    chosen = {
-        kind
-        for name, kind in kinds.items()
-        if is_target(name, patterns) or not (patterns or name == "head/")
-    }
+    chosen = {kind for name, kind in kinds.items() if is_adapted(name, patterns)}
     names = [name for name, kind in kinds.items() if kind in chosen]
     if tied := [name for name in names if uses[id(nodes[name].kernel)] > 1]:
         raise ValueError(
@@ -249,11 +253,17 @@ def adapt_model(model: nnx.Module | ModuleFactory, train: Train) -> Any:
     """Returns a user's module or factory with any adapters, and leaves theirs alone."""
 
     def adapt(module: nnx.Module) -> nnx.Module:
-        # Not the seed itself, whose first key a factory has given to its first layer.
-        rngs = nnx.Rngs(jax.random.fold_in(jax.random.key(train.seed), 2**31 - 1))
+        rngs = nnx.Rngs(make_adapter_key(train))
         return add_adapters(nnx.clone(module), train.adapt, rngs)
 
     return model if train.adapt is None else select_submodule(model, adapt)
+
+
+def make_adapter_key(train: Train) -> jax.Array:
+    """Returns the key from which the adapters of a user's model are drawn."""
+    # Not the seed itself, whose first key a factory has given to its first layer.
+    key: jax.Array = jax.random.fold_in(jax.random.key(train.seed), 2**31 - 1)
+    return key
 
 
 def is_adapter_param(name: str) -> bool:

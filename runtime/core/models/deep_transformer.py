@@ -91,6 +91,7 @@ def deepen(
         export=export,
         dims=repeat_tree(single.dims),
         dtypes=repeat_paths(single.dtypes, "."),
+        roles=repeat_paths(single.roles, "/"),
         packings=repeat_paths(single.packings, "/"),
         annotations=repeat_paths(single.annotations, "/"),
         num_blocks=count,

@@ -42,6 +42,15 @@ def read_dim_names(variable: nnx.Variable[Any]) -> tuple[str, ...]:
     return tuple(map(_select_dim_name, read_annotation(variable)))
 
 
+def has_declared_dims(variable: nnx.Variable[Any]) -> bool:
+    """Returns whether a parameter's layer says what it is, by naming all its dims.
+
+    An annotation says only how to shard it. A `scan` adds a dim that has no name.
+    """
+    dims = variable.get_metadata().get("dims")
+    return isinstance(dims, tuple) and len(dims) in (0, variable.ndim)
+
+
 def read_annotation(variable: nnx.Variable[Any]) -> tuple[tuple[str, ...], ...]:
     """Returns the names that Flax's annotation gives each dim, or `()` without one."""
     metadata = variable.get_metadata()

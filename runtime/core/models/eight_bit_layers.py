@@ -31,9 +31,10 @@ from diamond.compiler.kernels.quantized_matmul.linear import (
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.stages.block_paths import Keys
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS
+from diamond.compiler.plan.roles import Roles
+from diamond.dsl.vocabulary.queries.groups import is_head
 from diamond.runtime.core.models.adapters import is_adapter_param
 from diamond.runtime.core.models.dim_names import read_dim_names
-from diamond.runtime.core.models.frozen_base import EXACT_LAYERS
 from diamond.runtime.core.models.functional import ModuleFactory, select_submodule
 from diamond.runtime.core.models.layers import Dense
 from diamond.runtime.core.models.weight_trace import Atom, Traced
@@ -45,8 +46,8 @@ _BODIES["closed_call"] = "call_jaxpr"
 
 def _may_round(keys: Iterable[Any]) -> bool:
     """Returns whether the layer or parameter at a path in a block gets eight bits."""
-    names = [*map(str, keys)]
-    return EXACT_LAYERS.isdisjoint(names) and not is_adapter_param("/".join(names))
+    path = "/".join(map(str, keys))
+    return not (is_head(path) or is_adapter_param(path))
 
 
 def may_round_tensor(name: str, shape: Sequence[int], role: str) -> bool:
@@ -93,6 +94,17 @@ def _check_graph_model(model: Any, products: str) -> None:
         )
 
 
+def list_rounded(roles: Roles) -> frozenset[Keys]:
+    """Returns the parameters of a traced model whose products may get eight bits."""
+    return frozenset(
+        tuple(path.split("/"))
+        for path, role in roles.items()
+        if role.kind in ("matrix", "unknown")
+        and not (role.is_exact or is_adapter_param(path))
+        and not (role.source != "found" and is_head(path))
+    )
+
+
 def replace_products(traced: Traced, names: Iterable[Keys], products: str) -> Traced:
     """Returns a trace whose linear layers multiply in the format `products`.
 
@@ -100,7 +112,7 @@ def replace_products(traced: Traced, names: Iterable[Keys], products: str) -> Tr
     and that is computed from one of the parameters `names`. If there is none, the trace
     keeps its `jaxpr`.
     """
-    kernels = [traced.params[keys] for keys in names if _may_round(keys)]
+    kernels = [traced.params[keys] for keys in names]
     jaxpr = _replace_in(traced.jaxpr, kernels, traced.data, products)
     return traced._replace(jaxpr=jaxpr)
 

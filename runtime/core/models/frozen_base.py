@@ -18,16 +18,13 @@ from diamond.compiler.kernels.quantized_matmul.packing import FORMATS, Packing
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.plan import EXPERT_DIM
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
-from diamond.dsl.vocabulary.queries.groups import find_group
+from diamond.dsl.vocabulary.queries.groups import find_group, is_head
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.core.models.adapters import find_input_dims
 from diamond.runtime.core.models.blocks import locate_blocks
 from diamond.runtime.core.models.dim_names import read_dim_names
 from diamond.runtime.core.models.layers import Dense, PackedParam
 
-# These are the names that Diamond, `transformers` and timm give to heads and routers.
-EXACT_LAYERS = {"head", "lm_head", "embed_out", "classifier", "score", "qa_outputs"}
-EXACT_LAYERS |= {"router", "wg"}
 _COMPUTE_DTYPES = {"bf16": "bfloat16", "fp32": "float32", "fp64": "float64"}
 # Removing `base` would be no way out, since a quantized download supplies its own.
 _UNPACKED = "write `base = bf16` with `precision = bf16`"
@@ -87,9 +84,10 @@ def _iter_kernels(module: nnx.Module) -> Iterator[tuple[str, Any, int, int]]:
     """Yields each kernel that could be packed, with the range of its input dims."""
     nodes = dict(nnx.iter_graph(module))
     for keys, param in nodes.items():
-        if not isinstance(param, nnx.Param) or EXACT_LAYERS.intersection(keys):
+        path = "/".join(map(str, keys))
+        if not isinstance(param, nnx.Param) or is_head(path):
             continue
-        path, layer = "/".join(map(str, keys)), nodes[keys[:-1]]
+        layer = nodes[keys[:-1]]
         dims, role = read_dim_names(param), getattr(param, "torch_role", None)
         if role is not None:
             # A convolution repeats this name, and a table has none.
@@ -107,7 +105,8 @@ def _check_packings(
     name: str, packings: Mapping[str, Packing], trained: list[str], blocks: str
 ) -> None:
     if not packings:
-        what = "experts" if name == "mxfp4" else "linear layers beside its head"
+        layers = "linear layers beside its head (those of NNX or PyTorch)"
+        what = "experts" if name == "mxfp4" else layers
         raise ValueError(
             f"`base = {name}` of `lora` has no effect, since the model has no frozen "
             f"{what}: " + ("write `base = nf4`" if name == "mxfp4" else _UNPACKED)

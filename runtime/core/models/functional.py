@@ -12,6 +12,7 @@ updates itself (see `variables.py`).
 import functools
 import inspect
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import jax
@@ -23,6 +24,7 @@ from flax.nnx.traversals import flatten_mapping, unflatten_mapping
 from diamond.compiler.kernels.quantized_matmul.packing import Packing
 from diamond.compiler.parallelism.model_axes import ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import BlockOrder
+from diamond.compiler.plan.roles import ArrayRole, Roles, name_role
 from diamond.compiler.step.task import BlockUse, Params
 from diamond.dsl.signatures import read_signature
 from diamond.runtime.core.models.array_trees import (
@@ -33,6 +35,7 @@ from diamond.runtime.core.models.array_trees import (
 from diamond.runtime.core.models.blocks import locate_blocks
 from diamond.runtime.core.models.dim_names import (
     drop_linen_constraints,
+    has_declared_dims,
     read_annotation,
     read_dim_names,
 )
@@ -70,6 +73,7 @@ class FunctionalModule(NamedTuple):
         dims: Tree like `params` with a tuple of logical dim names per leaf. The tuple
             is empty for an unannotated parameter.
         dtypes: Dtype of each parameter that is not packed, keyed by its dotted path.
+        roles: That of each parameter, and of each variable but the random streams.
         variables: Functions that thread the variables through training, or None if the
             module has no variables.
         tables: The `/`-joined path of each `nnx.Embed`'s parameter.
@@ -82,6 +86,8 @@ class FunctionalModule(NamedTuple):
         annotations: The result of `read_annotation` for each parameter, likewise.
         router: Implements `route`, if the blocks are found in traces of the model.
         block_order: The block in each row of a pipeline's stack, if it has one.
+        rewrite: Turns a function for `route` into one that computes the same in a
+            better way, as `traced_adapters.py` does.
     """
 
     init: Callable[[jax.Array], Params]
@@ -89,6 +95,7 @@ class FunctionalModule(NamedTuple):
     export: Callable[[Params], Any]
     dims: Any
     dtypes: dict[str, Any]
+    roles: Roles
     variables: VariableFunctions | None = None
     tables: tuple[str, ...] = ()
     num_blocks: int = 0
@@ -100,12 +107,14 @@ class FunctionalModule(NamedTuple):
     annotations: Mapping[str, tuple[tuple[str, ...], ...]] = {}
     router: Callable[..., Any] | None = None
     block_order: BlockOrder = ()
+    rewrite: Callable[[Callable[..., Any]], Callable[..., Any]] | None = None
 
     def route(self, function: Callable[..., Any], params: Params, *args: Any) -> Any:
         """Computes `function(model, params, *args)`, with the blocks as the step asks.
 
         The function rebuilds the module from the `model` and the `params` that it gets.
         """
+        function = self.rewrite(function) if self.rewrite else function
         if self.router is None:
             return function(self, params, *args)
         return self.router(self, function, params, *args)
@@ -254,7 +263,8 @@ def _split_module(module: nnx.Module) -> _SplitModule:
     ]
     if isinstance(module, PoolsVariables):
         statistics = nnx.to_flat_state(nnx.state(module, nnx.BatchStat))
-        statistic_paths += [path for path, _ in statistics]
+        own = module.list_unpooled()
+        statistic_paths += [x for x, _ in statistics if stringify_path(x) not in own]
     return _SplitModule(
         graph,
         params,
@@ -365,13 +375,17 @@ def _make_functional(
             module.eval()
         return module
 
-    dims, dtypes, packings, annotations = {}, {}, {}, {}
+    dims, dtypes, packings, annotations, roles = {}, {}, {}, {}, {}
     for path, variable in flat_params.items():
-        name, dtype = ".".join(stringify_path(path)), read_stored(variable).dtype
-        dims[stringify_path(path)] = read_dim_names(variable)
-        annotations["/".join(stringify_path(path))] = read_annotation(variable)
+        keys, stored = stringify_path(path), read_stored(variable)
+        name, key, dtype = ".".join(keys), "/".join(keys), stored.dtype
+        dims[keys] = read_dim_names(variable)
+        annotations[key] = read_annotation(variable)
+        roles[key] = name_role(key, dims[keys], stored.ndim)
+        if has_declared_dims(variable):
+            roles[key] = replace(roles[key], source="declared")
         if isinstance(variable, PackedParam):
-            packings["/".join(stringify_path(path))] = variable.packing
+            packings[key] = variable.packing
             continue
         if not jnp.issubdtype(dtype, jnp.floating):
             raise ValueError(
@@ -379,6 +393,10 @@ def _make_functional(
                 "be floating-point numbers: keep it as a plain array instead"
             )
         dtypes[name] = dtype
+    for path, variable in variables.items():
+        if not isinstance(variable, nnx.RngState):
+            is_statistic = path in template.statistic_paths
+            roles["/".join(stringify_path(path))] = _name_state(variable, is_statistic)
     variable_fns = make_variable_functions(
         template.variables,
         template.statistic_paths,
@@ -391,6 +409,7 @@ def _make_functional(
         export=export,
         dims=unflatten_mapping(dims),
         dtypes=dtypes,
+        roles=roles,
         packings=packings,
         annotations=annotations,
         variables=variable_fns if variables else None,
@@ -403,6 +422,15 @@ def _make_functional(
             if variable.get_metadata().get("torch_frozen")
         ),
     )
+
+
+def _name_state(variable: nnx.Variable[Any], is_statistic: bool) -> ArrayRole:
+    """Returns the role of a variable, as far as its type and its layer tell it."""
+    # Flax's bridge names the type after Linen's collection.
+    if type(variable).__name__ == "_overwrite_with_gradient":
+        return ArrayRole("state", combination="gradient", source="declared")
+    source: Any = "declared" if is_statistic else "guessed"
+    return ArrayRole("state", combination="mean", source=source)
 
 
 def _convert_to_dict(state: Any) -> Params:

@@ -20,9 +20,13 @@ from diamond.runtime.core.models.example_keys import make_shared_key
 
 
 class PoolsVariables(nnx.Module):
-    """A module that itself keeps each `nnx.BatchStat` equal along `pooled_axes`."""
+    """A module that itself keeps its `nnx.BatchStat`s equal along `pooled_axes`."""
 
     pooled_axes: tuple[str, ...]
+
+    def list_unpooled(self) -> set[tuple[str, ...]]:
+        """Returns the paths of those that it writes from one device's examples."""
+        raise NotImplementedError
 
 
 def adapt_layers(module: Any, statistics_axes: tuple[str, ...]) -> None:

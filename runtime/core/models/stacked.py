@@ -13,9 +13,15 @@ import jax
 import jax.numpy as jnp
 
 from diamond.compiler.parallelism.layers.block_loop import get_loop_settings
-from diamond.compiler.parallelism.stages.block_paths import group_blocks, ungroup_blocks
+from diamond.compiler.parallelism.stages.block_paths import (
+    find_layer_dims,
+    group_blocks,
+    split_block_name,
+    ungroup_blocks,
+)
 from diamond.compiler.parallelism.stages.stacked_blocks import BlockOrder, map_blocks
 from diamond.compiler.plan import LAYERS
+from diamond.compiler.plan.roles import ArrayRole, Roles
 from diamond.compiler.step.task import BlockUse, Params
 from diamond.runtime.core.models.functional import FunctionalModule
 from diamond.runtime.core.models.variables import VariableFunctions
@@ -42,7 +48,7 @@ def with_stacked_blocks(model: FunctionalModule, order: BlockOrder) -> Functiona
 
     def route(stacked: Any, function: Any, params: Params, *args: Any) -> Any:
         # The stages train with parts of their own, but an evaluation cuts this model.
-        if get_loop_settings().replace_blocks is None:
+        if get_loop_settings().replace_blocks is None and not model.rewrite:
             return function(stacked, params, *args)
         return model.route(function, unstack(params), *args)
 
@@ -62,10 +68,31 @@ def with_stacked_blocks(model: FunctionalModule, order: BlockOrder) -> Functiona
         export=lambda params: model.export(unstack(params)),
         dims=map_blocks(stack_dims, dims, path),
         block_use=BlockUse(path=path),
-        router=route if model.router else None,
+        roles={**model.roles, **stack_roles(model.roles, path)},
+        router=route if model.router or model.rewrite else None,
+        rewrite=None,
         block_order=order,
         variables=variables and _stack_variables(variables, stack, unstack, path),
     )
+
+
+def stack_roles(roles: Roles, path: str) -> dict[str, ArrayRole]:
+    """Returns the roles of the stacks, given those of the blocks at `path`.
+
+    Raises:
+        ValueError: If only some of the blocks keep a parameter in fp32.
+    """
+    stacked: dict[str, ArrayRole] = {}
+    layer_dims = find_layer_dims(path)
+    for name, role in roles.items():
+        if found := split_block_name(path, name):
+            own = role.stack_first(layer_dims.get(name))
+            if stacked.setdefault(f"{path}/{found[1]}", own).is_exact != own.is_exact:
+                raise ValueError(
+                    f"`pipeline` keeps `{found[1]}` of all blocks in one array, so "
+                    "give it the same `precision` in each"
+                )
+    return stacked
 
 
 def _stack_variables(

@@ -63,6 +63,7 @@ class TracedBlocks:
             can use, since they differ or form another list.
         remat: Which activations the layers recompute.
         products: The format of eight bits in which they multiply, or `none`.
+        matrices: The parameters that may be multiplied in that format.
     """
 
     names: frozenset[Keys]
@@ -70,6 +71,7 @@ class TracedBlocks:
     layers: Mapping[Keys, int]
     remat: str = "none"
     products: str = "none"
+    matrices: frozenset[Keys] = frozenset()
 
     @property
     def length(self) -> int:
@@ -117,10 +119,10 @@ class TracedBlocks:
         """Returns a trace in which the blocks' linear layers multiply in eight bits."""
         names = {keys for x in self.parameters.values() for keys in x.places}
         # A numbered layer with a single matrix may well be the head.
-        matrices = [x for x in self.layers if traced.params[x].aval.ndim > 1]
+        matrices = [x for x in self.layers if x in self.matrices]
         counts = Counter(self.layers[keys] for keys in matrices)
         names.update(keys for keys in matrices if counts[self.layers[keys]] > 1)
-        return replace_products(traced, names, self.products)
+        return replace_products(traced, names & self.matrices, self.products)
 
     def _list_unrolled(
         self, trace: WeightTrace, compares_rules: bool = False

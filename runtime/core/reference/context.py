@@ -8,6 +8,7 @@ warm-up is passed to them in an `ExchangeContext`.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from diamond.compiler.plan.roles import Roles
 from diamond.runtime.core.reference import noise
 from diamond.runtime.core.reference.noise import Stream
 
@@ -24,6 +25,7 @@ class ExchangeContext:
         seed: The run's `train.seed`.
         outer_rank: Row-major index of the group over the axes outside `axis_name`.
         dims: Logical dim names by leaf path, where they are known.
+        roles: The roles that a trace or a group has found, by leaf path.
         weights: The factor by which each member has multiplied its values, for a
             weighted mean. Empty if the members count equally.
         frozen: Paths that are not sent, and use no noise. Saved states include them.
@@ -38,6 +40,7 @@ class ExchangeContext:
     seed: int = 0
     outer_rank: int = 0
     dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    roles: Roles = field(default_factory=dict)
     weights: tuple[float, ...] = ()
     frozen: tuple[str, ...] = ()
     is_unsent_kept: bool = False

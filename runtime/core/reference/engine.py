@@ -107,6 +107,7 @@ class ReferenceEngine:
             may_pad=not task.is_unpadded,
             whole_dims=task.whole_dims,
         )
+        sharding = replace(sharding, roles=task.roles)
         mask = task.optimizer_traits.mask_trained
         leaves = walk_leaves(mask(task.abstract_params()) if mask else {})
         frozen = tuple(path for path, is_trained in leaves if not is_trained)

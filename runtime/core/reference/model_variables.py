@@ -10,7 +10,8 @@ with the statistics of microbatch k over all of M. Then
 
 With `statistics = own`, each member uses only its batch shard for the statistics. The
 model's non-parameter *variables* are threaded through the microbatches and then
-averaged over M. Dropout is seeded by an example's index in the global batch.
+combined over M, by default to their mean. Dropout is seeded by an example's index in
+the global batch.
 """
 
 import functools
@@ -21,6 +22,7 @@ from typing import Any
 import jax
 import numpy as np
 
+from diamond.compiler.step.accumulation import replace_leaves
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary.queries.traits import keeps_statistics
 from diamond.runtime.core.reference import jax_ops, vectors
@@ -75,8 +77,9 @@ def differentiate_jointly(
             task, group_params, group_variables, group_batches
         )
         positions = np.ndindex(len(group), num_parts)
-        mean = average_variables([_take(final_variables, i, j) for i, j in positions])
-        next_variables = jax_ops.as_numpy(task.variables.start_next_step(mean))
+        finals = [_take(final_variables, i, j) for i, j in positions]
+        joint = _combine(task.variables.combinations, variables[group[0]], finals)
+        next_variables = jax_ops.as_numpy(task.variables.start_next_step(joint))
         for rank, member in enumerate(group):
             new_variables[member] = next_variables
             results[member] = [
@@ -84,6 +87,26 @@ def differentiate_jointly(
                 for i in range(num_parts)
             ]
     return results, tuple(new_variables)
+
+
+def _combine(rules: Sequence[str | None], old: Tree, finals: Sequence[Tree]) -> Tree:
+    """Returns the variables of a group, given those of each of its devices."""
+    leaves, treedef = jax.tree.flatten(average_variables(finals))
+    columns = [*zip(*map(jax.tree.leaves, finals), strict=True)]
+    for index, (rule, start) in enumerate(
+        zip(rules, jax.tree.leaves(old), strict=False)
+    ):
+        values = np.stack(columns[index])
+        if rule is None:
+            leaves[index] = start
+        elif rule == "increments":
+            leaves[index] = start + (values - start).sum(0, values.dtype)
+        elif rule == "sum":
+            leaves[index] = values.sum(0, values.dtype)
+        elif rule in ("max", "gradient", "min"):
+            leaves[index] = values.min(0) if rule == "min" else values.max(0)
+    combined: Tree = jax.tree.unflatten(treedef, leaves)
+    return combined
 
 
 def _group_identical_members(axes: Sequence[ReplicaAxis]) -> list[list[int]]:
@@ -108,7 +131,9 @@ def _differentiate_group(
     """
     assert task.variables is not None
     axis_names = (PARTS,) if task.variables.has_local_statistics else (MEMBERS, PARTS)
-    joint_grad = _jit_joint_grad(task.variables.loss, axis_names)
+    joint_grad = _jit_joint_grad(
+        task.variables.loss, axis_names, task.variables.overwritten
+    )
     inputs, outputs = [], []
     for batch in microbatches:
         inputs.append((params, variables, batch))
@@ -126,7 +151,9 @@ def _differentiate_group(
 
 @functools.lru_cache(maxsize=32)
 def _jit_joint_grad(
-    make_loss: Callable[..., Any], statistics_axes: tuple[str, ...]
+    make_loss: Callable[..., Any],
+    statistics_axes: tuple[str, ...],
+    overwritten: tuple[int, ...],
 ) -> Callable[..., Any]:
     """Returns `(params, variables, batch) -> (grads, (losses, new_variables))`.
 
@@ -136,6 +163,7 @@ def _jit_joint_grad(
     Args:
         make_loss: `ModelVariables.loss`.
         statistics_axes: Names of the vmapped axes that batch statistics span.
+        overwritten: The positions of the variables that become their gradients.
     """
     stateful_loss = make_loss(statistics_axes)
 
@@ -150,7 +178,17 @@ def _jit_joint_grad(
         losses, variables = loss(params, variables, batch)
         return losses.sum(), (losses, variables)
 
-    return jax.jit(jax_ops.differentiate(sum_losses))
+    def run(params: Tree, variables: Tree, batch: Batch) -> Any:
+        grads, (losses, new) = jax_ops.differentiate(sum_losses)(
+            params, variables, batch
+        )
+        if overwritten:
+            differentiate = jax.grad(sum_losses, 1, has_aux=True, allow_int=True)
+            own = jax.tree.leaves(differentiate(params, variables, batch)[0])
+            new = replace_leaves(new, {index: own[index] for index in overwritten})
+        return grads, (losses, new)
+
+    return jax.jit(run)
 
 
 def exchange_variables(

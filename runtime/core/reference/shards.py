@@ -27,6 +27,7 @@ from fnmatch import fnmatchcase
 
 import numpy as np
 
+from diamond.compiler.plan.roles import Roles
 from diamond.dsl.vocabulary import Expert, Features, Pipeline, Rows, Tensor, Zero
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Sequence as SequenceStrategy
@@ -63,6 +64,7 @@ class ReplicaSharding:
             row-major. That of `expert` has the name `EXPERT_AXIS`.
         may_pad: Whether a dim that the devices do not divide may be split.
         whole_dims: A dim that ZeRO does not split, by the paths of some leaves.
+        roles: As in `Task`.
     """
 
     num_stages: int = 1
@@ -76,6 +78,7 @@ class ReplicaSharding:
     zero_order: tuple[tuple[str, int], ...] = ()
     may_pad: bool = True
     whole_dims: Mapping[str, int] = field(default_factory=dict)
+    roles: Roles = field(default_factory=dict)
 
     @property
     def grid(self) -> tuple[int, ...]:

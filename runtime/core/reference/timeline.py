@@ -245,6 +245,7 @@ class ReplicaAxis:
             seed=self.seed,
             outer_rank=outer_rank,
             dims=dims,
+            roles=self.sharding.roles,
             frozen=self.frozen,
         )
 

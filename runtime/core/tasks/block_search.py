@@ -15,7 +15,6 @@ from dataclasses import replace
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 from flax.nnx.traversals import flatten_mapping
 
 from diamond.compiler.parallelism.layers.block_loop import MIN_LOOPED_BLOCKS, is_looped
@@ -29,15 +28,15 @@ from diamond.compiler.step.task import BatchShapes, BlockUse, Params, trace_init
 from diamond.dsl.legality.parallelism.pipeline_module import HostObstacle
 from diamond.runtime.core.models.block_chains import Chain, iter_scanned, iter_unrolled
 from diamond.runtime.core.models.blocks import NoLoopError
+from diamond.runtime.core.models.eight_bit_layers import list_rounded
 from diamond.runtime.core.models.functional import FunctionalModule
 from diamond.runtime.core.models.modes import evaluating
 from diamond.runtime.core.models.traced_blocks import TracedBlocks, find_outside
 from diamond.runtime.core.models.weight_trace import (
     Traced,
     WeightTrace,
-    trace_function,
 )
-from diamond.runtime.core.tasks.objective import Objective
+from diamond.runtime.core.tasks.objective import Objective, trace_objective
 
 NO_BLOCKS = "it has no repeated layers, neither with equal shapes nor in a `scan`"
 NO_REMAT = (
@@ -70,7 +69,7 @@ def find_blocks(
     params = trace_init(model.init)
     variables = trace_init(model.variables.init) if model.variables else {}
     sizes = _count_values(params)
-    trace_loss = functools.partial(_trace_loss, model, objective, shapes, sizes)
+    trace_loss = functools.partial(trace_objective, model, objective, shapes)
     training = trace_loss(variables)
     numbered = [*_iter_families(params, _find_stem)]
     reason, path = "", BLOCKS
@@ -86,6 +85,7 @@ def find_blocks(
         _number_layers(parameters, numbered, sizes),
         remat,
         products,
+        list_rounded(model.roles),
     )
     if products != "none" and blocks.replace_products(training).jaxpr is training.jaxpr:
         raise ValueError(
@@ -159,29 +159,6 @@ def list_unlike_blocks(model: FunctionalModule) -> FunctionalModule:
         use = BlockUse("they compute different functions", path=path)
     use = use._replace(number=count)
     return model._replace(router=blocks, num_blocks=count, block_use=use)
-
-
-def _trace_loss(
-    model: FunctionalModule,
-    objective: Objective,
-    shapes: BatchShapes,
-    names: Mapping[Keys, int],
-    variables: Params,
-) -> Traced:
-    """Traces the loss. If there are `variables`, it also updates them."""
-    casts, fns = objective.casts, model.variables
-
-    def loss(params: Params, variables: Params, indices: Any, batch: Any) -> Any:
-        if not (fns and variables):
-            return objective.compute(model.merge(params), casts.batch(batch))
-        module = fns.merge(params, variables, indices, ())
-        return objective.compute(module, casts.batch(batch)), fns.read(
-            module, variables
-        )
-
-    params = jax.eval_shape(casts.params, trace_init(model.init))
-    indices = jax.ShapeDtypeStruct(next(iter(shapes.values())).shape[:1], jnp.uint32)
-    return trace_function(loss, names, params, variables, indices, dict(shapes))
 
 
 def _find_stem(name: str, subtree: Any) -> Hashable:

@@ -21,6 +21,7 @@ import optax
 
 from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
+from diamond.compiler.plan.roles import format_path
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
 from diamond.compiler.step.lookups import make_task_finder
 from diamond.compiler.step.mean import Mean
@@ -57,8 +58,8 @@ from diamond.runtime.core.tasks.metrics import (
 from diamond.runtime.core.tasks.objective import Objective
 from diamond.runtime.core.tasks.precision import (
     PrecisionCasts,
-    check_dtypes,
     loss_in_bf16,
+    make_stored_init,
     widen_init,
     widen_to_fp64,
 )
@@ -104,18 +105,19 @@ def build_task(
             "dict of floating-point arrays"
         )
     tx, traits = make_optimizer(train, model, optimizer, num_stacked)
-    check_dtypes(model, train.precision)
+    objective = objective.keep_exact(model.roles)
     # Users get the module as they wrote it.
     merge = returning()(functools.partial(_merge_measured, model))
     model = route_blocks(model, objective, train, shapes, cuts_blocks=cuts_blocks)
     make_loss = functools.partial(make_training_loss, model, objective)
     task = Task(
-        init=widen_init(model.init) if train.precision == "fp64" else model.init,
+        init=make_stored_init(model, train.precision),
         loss=make_loss(UNSHARDED),
         measure=lambda params, batch: {},
         report=report_values,
         optimizer=tx,
         dims=model.dims,
+        roles={path: x for path, x in model.roles.items() if x.source == "found"},
         module=merge,
         export=model.export,
         sharded_loss=make_loss if model.shard else None,
@@ -307,10 +309,14 @@ def _describe_variables(
 
         return training_loss
 
+    paths = jax.tree.leaves_with_path(full_fns.are_statistics)
+    roles = (model.roles.get(format_path(keys)) for keys, _ in paths)
+    is_fp64 = train.precision == "fp64"
     return ModelVariables(
-        widen_init(full_fns.init) if train.precision == "fp64" else full_fns.init,
+        widen_init(full_fns.init, "float64") if is_fp64 else full_fns.init,
         make_loss,
         full_fns.start_next_step,
         full_fns.are_statistics,
         has_local_statistics=train.statistics == "own",
+        combinations=tuple(role.combination if role else "mean" for role in roles),
     )

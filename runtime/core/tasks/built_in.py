@@ -67,6 +67,7 @@ from diamond.runtime.core.models.stacked import with_stacked_blocks
 from diamond.runtime.core.tasks.build_task import build_task
 from diamond.runtime.core.tasks.losses import LossFn
 from diamond.runtime.core.tasks.objective import make_objective
+from diamond.runtime.core.tasks.roles import apply_groups
 from diamond.runtime.core.tasks.stages import (
     make_bottlenecks,
     make_stage_parts,
@@ -245,6 +246,7 @@ def _build_model_task(
     is_lazy = cuts_blocks and loss is None and has_many_equal_blocks(config, train)
     build_shard = _describe_shard if is_lazy else _build_shard
     model = build_shard(spec, UNSHARDED)._replace(has_experts=is_routed)
+    model = model._replace(roles=apply_groups(model, train))
     if chunk_blocks is None:
         model = model._replace(shard=functools.partial(build_shard, spec))
         if not isinstance(config, Transformer):
@@ -280,6 +282,7 @@ def _build_model_task(
     stacked = with_stacked_blocks(model, block_order)._replace(
         shard=lambda axes: with_stacked_blocks(_build_shard(spec, axes), block_order)
     )
+    objective = objective.keep_exact(stacked.roles)  # The stages need it too.
     task = build_task(train, stacked, objective, optimizer, config.layers)
     width = config.boundary.width if config.boundary else None
     return task._replace(

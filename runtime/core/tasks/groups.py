@@ -1,6 +1,6 @@
 """Combines the optimizers of the groups in `train.groups` into one optimizer.
 
-Each group in the scheme's `train.groups` selects parameters by patterns of their paths.
+Each group in the scheme's `train.groups` selects parameters by path or by role.
 It can freeze them, give them their own optimizer, or multiply their updates by its
 `rate`.
 
@@ -21,13 +21,13 @@ import jax.numpy as jnp
 import optax
 from flax.nnx.traversals import flatten_mapping
 
-from diamond.compiler.optimizers.muon.matrices import format_path
 from diamond.compiler.parallelism.stages.block_paths import join_block_name
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
     unstack_blocks,
 )
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, lift_blocks
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
+from diamond.compiler.plan.roles import format_path
 from diamond.compiler.step.task import Params, trace_init
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.legality.finding import format_names, raise_findings
@@ -57,10 +57,11 @@ class ParamGroups:
         for path, packing in model.packings.items():
             packed = self._shapes[path]
             self._shapes[path] = packed.update(shape=packing.unpack_shape(packed.shape))
-        raise_findings(check_group_paths(train, list(self._shapes)))
+        kinds = {path: model.roles[path].kind for path in self._shapes}
+        raise_findings(check_group_paths(train, kinds))
         # Each path has a list of groups: one for a plain parameter, and one for each
         # row of a stack.
-        self._groups = {path: [find_group(train, path)] for path in self._shapes}
+        self._groups = {path: [find_group(train, path, kinds[path])] for path in kinds}
         self._groups |= {path: [Group((), frozen=True)] for path in model.frozen}
         if model.frozen and all(group.frozen for [group] in self._groups.values()):
             raise ValueError("all parameters are frozen: set `requires_grad` on some")

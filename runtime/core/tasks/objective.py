@@ -8,22 +8,33 @@ mixture of experts, the stand-in also collects the load-balancing penalty, which
 if some experts get more tokens than others, and which is then added to the loss.
 """
 
+import functools
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
-from flax import nnx
+import jax.numpy as jnp
+from flax.nnx.traversals import flatten_mapping
 
 from diamond.compiler.kernels.cross_entropy.factored import FactoredLogits
 from diamond.compiler.kernels.cross_entropy.table import score_logits
 from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
+from diamond.compiler.plan.roles import Roles
 from diamond.compiler.step.batch_tree import Template, unflatten_batch
-from diamond.compiler.step.task import ROUTING_GROUPS, Batch, add_penalty
+from diamond.compiler.step.task import (
+    ROUTING_GROUPS,
+    Batch,
+    BatchShapes,
+    Params,
+    add_penalty,
+    trace_init,
+)
 from diamond.dsl.vocabulary.losses import CrossEntropy
 from diamond.dsl.vocabulary.training import Train
-from diamond.runtime.core.models import ModuleFactory
+from diamond.runtime.core.models import FunctionalModule
 from diamond.runtime.core.models.factored_logits import FactoringModel
 from diamond.runtime.core.models.mixture import MixtureModule, apply_with_penalty
+from diamond.runtime.core.models.weight_trace import Traced, trace_function
 from diamond.runtime.core.tasks.loss_probe import ModelCall, ModelProbe
 from diamond.runtime.core.tasks.losses import (
     LossFn,
@@ -54,6 +65,10 @@ class Objective(NamedTuple):
     accepts_shards: bool = False
     may_factor: bool = False
     may_skip: bool = False
+
+    def keep_exact(self, roles: Roles) -> Objective:
+        """Returns the objective that does not round the exact arrays among `roles`."""
+        return self._replace(casts=self.casts.keep_exact(roles))
 
     def select_tokens(self, call: ModelCall, axes: ModelAxes) -> Any:
         """Returns this device's part of what the loss passes to the model."""
@@ -103,7 +118,8 @@ def make_objective(
     loss: LossFn | None,
     inputs: Template = "x",
     num_outputs: int | None = None,
-    model: nnx.Module | ModuleFactory | None = None,
+    *,
+    rounds_inputs: bool = True,
 ) -> Objective:
     """Returns the objective of the user's `loss`, or else of the built-in `train.loss`.
 
@@ -113,9 +129,9 @@ def make_objective(
         inputs: The arrays of a batch that `train.loss` passes to the model.
         num_outputs: Output width of the unsharded model, if tensor parallelism may
             split the outputs among devices.
-        model: The user's model, if any. One from PyTorch rounds its inputs itself.
+        rounds_inputs: False for a model from PyTorch, which does that itself.
     """
-    casts = make_precision_casts(train.precision, model)
+    casts = make_precision_casts(train.precision, rounds_inputs=rounds_inputs)
     if loss is not None:
         # Diamond cannot tell which arrays of a batch a user's loss takes as inputs and
         # which as targets, so all arrays are converted like inputs, even the targets.
@@ -144,3 +160,35 @@ def make_objective(
     may_skip = has_base and not (train.groups or train.privacy)
     may_factor = isinstance(train.loss, CrossEntropy)
     return Objective(make_loss, casts, True, may_factor, may_skip)
+
+
+def trace_objective(
+    model: FunctionalModule,
+    objective: Objective,
+    shapes: BatchShapes,
+    variables: Params,
+) -> Traced:
+    """Traces the loss of `(params, variables, indices, batch)`, as in one microbatch.
+
+    If there are `variables`, their new values follow the loss among the results.
+    """
+    casts = objective.casts
+
+    def loss(
+        model: FunctionalModule,
+        params: Params,
+        variables: Params,
+        indices: Any,
+        batch: Any,
+    ) -> Any:
+        if not (model.variables and variables):
+            return objective.compute(model.merge(params), casts.batch(batch))
+        module = model.variables.merge(params, variables, indices, ())
+        value = objective.compute(module, casts.batch(batch))
+        return value, model.variables.read(module, variables)
+
+    params = jax.eval_shape(casts.params, trace_init(model.init))
+    indices = jax.ShapeDtypeStruct(next(iter(shapes.values())).shape[:1], jnp.uint32)
+    function = functools.partial(model.rewrite(loss) if model.rewrite else loss, model)
+    names = flatten_mapping(params)
+    return trace_function(function, names, params, variables, indices, dict(shapes))

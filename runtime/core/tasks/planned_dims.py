@@ -11,9 +11,9 @@ from typing import Any
 import jax
 from flax import nnx
 
-from diamond.compiler.optimizers.muon.matrices import format_path
 from diamond.compiler.passes.trace_task import list_block_paths
 from diamond.compiler.plan import LAYERS
+from diamond.compiler.plan.roles import format_path
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary.parallelism import Tensor
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies

@@ -2,39 +2,30 @@
 
 * `fp32` needs no casts.
 * `bf16` is mixed precision. Parameters are stored in float32 and rounded to bfloat16,
-  along with the inputs, for each forward pass. The loss is returned in float32. A
-  PyTorch model gets its inputs and buffers in float32, and rounds values only where
-  they enter a product, as it would under `autocast`. Frozen parameters are rounded
-  once, and stored in bfloat16.
+  along with the inputs, for each forward pass, unless their role keeps them exact. The
+  loss is returned in float32. A PyTorch model gets its inputs in float32, and rounds
+  values only where they enter a product, as it would under `autocast`. Frozen
+  parameters are rounded once, and stored in bfloat16.
 * `fp64` promotes parameters and batches, and requires `jax_enable_x64`.
 """
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import jax
 import jax.numpy as jnp
-from flax import nnx
 
 from diamond.compiler.kernels.precision import (
     cast_floats,
     round_to_bf16,
     widen_to_fp32,
 )
-from diamond.compiler.optimizers.muon.matrices import format_path
+from diamond.compiler.plan.roles import Roles, format_path
 from diamond.compiler.step.mean import Mean
 from diamond.compiler.step.task import Batch, Params, Task, declare_shapes, split_aux
 from diamond.dsl.vocabulary.queries.groups import find_adapted_layer
-from diamond.runtime.core.models import FunctionalModule, ModuleFactory
-from diamond.runtime.core.tasks.tracing import inspect_module
-
-# Parameter dtypes that a model may be constructed with, the preferred one first.
-PARAMETER_DTYPES = {
-    "bf16": ("float32",),
-    "fp32": ("float32",),
-    "fp64": ("float64", "float32"),
-}
+from diamond.runtime.core.models import FunctionalModule
 
 
 class PrecisionCasts(NamedTuple):
@@ -52,14 +43,23 @@ class PrecisionCasts(NamedTuple):
     batch: Callable[[Batch], Batch]
     loss: Callable[[jax.Array], jax.Array]
 
+    def keep_exact(self, roles: Roles) -> PrecisionCasts:
+        """Returns casts that leave the arrays alone whose roles say so."""
+        exact = {path for path, role in roles.items() if role.is_exact}
+
+        def cast(tree: Params) -> Params:
+            def choose(keys: tuple[Any, ...], x: Any, rounded: Any) -> Any:
+                return x if format_path(keys) in exact else rounded
+
+            return jax.tree.map_with_path(choose, tree, round_to_bf16(tree))
+
+        return self._replace(params=cast) if exact else self
+
 
 def make_precision_casts(
-    precision: str, model: nnx.Module | ModuleFactory | None = None
+    precision: str, *, rounds_inputs: bool = True
 ) -> PrecisionCasts:
-    """Returns the casts that a precision requires. A batch is never rounded.
-
-    `model` is the user's model, or None for a built-in one.
-    """
+    """Returns the casts that a precision requires. A batch is never rounded."""
 
     def identity(value: Any) -> Any:
         return value
@@ -67,59 +67,46 @@ def make_precision_casts(
     if precision != "bf16":
         widen = widen_to_fp64 if precision == "fp64" else identity
         return PrecisionCasts(widen, widen, widen, identity)
-    buffers = None if model is None else inspect_module(model, _list_torch_buffers)
-    if buffers is None:
-        return PrecisionCasts(round_to_bf16, round_to_bf16, identity, widen_to_fp32)
-
-    # An evaluation passes the buffers in one tree with the parameters. A buffer may
-    # hold the mean of a column of years, which must stay as exact as the years
-    # themselves.
-    def round_param(path: tuple[Any, ...], x: jax.Array) -> Any:
-        names = _drop_indices(key.key for key in path)
-        return x if names in buffers else round_to_bf16(x)
-
-    round_params = functools.partial(jax.tree.map_with_path, round_param)
-    return PrecisionCasts(round_params, identity, identity, widen_to_fp32)
+    inputs = round_to_bf16 if rounds_inputs else identity
+    return PrecisionCasts(round_to_bf16, inputs, identity, widen_to_fp32)
 
 
-def _list_torch_buffers(module: nnx.Module) -> set[tuple[str, ...]] | None:
-    """Returns the paths of a PyTorch model's buffers, and None for any other model."""
-    if not hasattr(module, "graph_model"):
-        return None
-    nodes = nnx.iter_graph(module)
-    return {_drop_indices(path) for path, x in nodes if isinstance(x, nnx.BatchStat)}
+def make_stored_init(
+    model: FunctionalModule, precision: str
+) -> Callable[[jax.Array], Params]:
+    """Returns a model's initializer, with parameters in the type of the state's.
 
+    Widening those that are narrower, such as weights in bf16, loses nothing.
 
-def _drop_indices(path: Iterable[Any]) -> tuple[str, ...]:
-    """Removes the numbers from a path, since a pipeline stacks its numbered blocks."""
-    return tuple(name for name in map(str, path) if not name.isdigit())
-
-
-def check_dtypes(model: FunctionalModule, precision: str) -> None:
-    """Raises `ValueError` if a parameter's dtype is not allowed under `precision`."""
-    allowed = PARAMETER_DTYPES[precision]
+    Raises:
+        ValueError: If a parameter is wider.
+    """
+    if precision == "fp64":
+        return widen_init(model.init, "float64")
     for name, dtype in model.dtypes.items():
-        if dtype not in allowed:
+        if dtype.itemsize > 4:
             raise ValueError(
                 f"parameter `{name}` of the model has type {dtype}, but `precision = "
-                f"{precision}` requires {allowed[0]}; mixed parameter dtypes are not "
-                "supported"
+                f"{precision}` trains in float32: write `precision = fp64`, or make it "
+                "in float32"
             )
+    is_wide = all(dtype == "float32" for dtype in model.dtypes.values())
+    return model.init if is_wide else widen_init(model.init, "float32")
 
 
 @functools.lru_cache(maxsize=32)  # so that tasks of one model share a compilation
 def widen_init(
-    base_init: Callable[[jax.Array], Params],
+    base_init: Callable[[jax.Array], Params], dtype: str
 ) -> Callable[[jax.Array], Params]:
-    """Wraps an initializer to cast its result to float64."""
+    """Wraps an initializer to cast the floats of its result."""
 
     def init(key: jax.Array) -> Params:
-        if not jax.config.read("jax_enable_x64"):
+        if dtype == "float64" and not jax.config.read("jax_enable_x64"):
             raise ValueError(
                 "`precision = fp64` requires JAX's 64-bit mode: call "
                 '`jax.config.update("jax_enable_x64", True)` first'
             )
-        return widen_to_fp64(base_init(key))
+        return cast_floats(base_init(key), dtype)
 
     return init
 
@@ -133,8 +120,9 @@ def round_frozen(task: Task) -> Task:
     def hold_all(params: Params, narrow: Callable[[Any], Any]) -> Params:
         def hold(keys: tuple[Any, ...], x: Any, is_trained: bool) -> Any:
             # A frozen adapter is only there to make its block like the others.
-            is_adapter = find_adapted_layer(format_path(keys)) is not None
-            return x if is_trained or is_adapter else narrow(x)
+            is_adapter = find_adapted_layer(path := format_path(keys)) is not None
+            is_exact = path in task.roles and task.roles[path].is_exact
+            return x if is_trained or is_adapter or is_exact else narrow(x)
 
         return jax.tree.map_with_path(hold, params, mask_trained(params))
 

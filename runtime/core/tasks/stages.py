@@ -18,7 +18,7 @@ from flax import nnx
 from diamond.compiler.parallelism.bottleneck import Bottlenecks
 from diamond.compiler.parallelism.layers.remat import checkpoint_block
 from diamond.compiler.parallelism.model_axes import ModelAxes
-from diamond.compiler.parallelism.stages.stacked_blocks import PipelineParts
+from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.step.task import (
     EXAMPLE_INDICES,
     ROUTING_GROUPS,
@@ -107,7 +107,7 @@ def make_stage_parts(
         # The reference engine has all tokens, and says which of them route together.
         if ROUTING_GROUPS in batch:
             arguments = [*arguments, batch[ROUTING_GROUPS][0]]
-        params = casts.params(params)
+        params = casts.params({BLOCKS: params})[BLOCKS]
         # A block updates its variables in place, and JAX does not allow a function that
         # `remat` recomputes to modify outside objects. The module is therefore built
         # inside that function, which returns the variables' new values as ordinary

@@ -7,6 +7,7 @@ whose trace must be cut into pipeline stages.
 """
 
 from dataclasses import replace
+from typing import NamedTuple
 
 import optax
 from flax import nnx
@@ -22,7 +23,7 @@ from diamond.compiler.passes.begin_plan import make_mesh_axes
 from diamond.compiler.passes.trace_task import assign_dim_names, list_tensors
 from diamond.compiler.step.batch_tree import Template
 from diamond.compiler.step.offload.sections import NoSectionsError
-from diamond.compiler.step.task import BatchShapes, Task
+from diamond.compiler.step.task import BatchShapes, Task, trace_init
 from diamond.dsl.legality.finding import LegalityError, raise_findings
 from diamond.dsl.legality.parallelism.pipeline_module import (
     check_own_depth,
@@ -34,13 +35,15 @@ from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.queries.stages import count_chunk_blocks, count_stage_blocks
 from diamond.dsl.vocabulary.scheme import Axis, Scheme
 from diamond.runtime.core.data import Dataset
+from diamond.runtime.core.data.rules import NEW_RUN, KeptRoles
 from diamond.runtime.core.data.sites.dataset import SiteDataset
 from diamond.runtime.core.models import FunctionalModule, ModuleFactory, functionalize
-from diamond.runtime.core.models.adapters import adapt_model
+from diamond.runtime.core.models.adapters import adapt_model, make_adapter_key
 from diamond.runtime.core.models.eight_bit_layers import use_products
 from diamond.runtime.core.models.frozen_base import narrow_base
 from diamond.runtime.core.models.functional import select_submodule
 from diamond.runtime.core.models.stacked import with_stacked_blocks
+from diamond.runtime.core.models.traced_adapters import adapt_matrices
 from diamond.runtime.core.models.traced_blocks import TracedBlocks
 from diamond.runtime.core.tasks.block_search import (
     exclude_tables,
@@ -53,10 +56,22 @@ from diamond.runtime.core.tasks.built_in import make_built_in_task
 from diamond.runtime.core.tasks.losses import LossFn
 from diamond.runtime.core.tasks.objective import Objective, make_objective
 from diamond.runtime.core.tasks.planned_dims import name_planned_dims
+from diamond.runtime.core.tasks.roles import check_state, find_roles
 from diamond.runtime.core.tasks.targets import balance_classes
 from diamond.runtime.core.tasks.task_optimizer import expose_optimizer
 from diamond.runtime.core.tasks.tracing import inspect_module
 from diamond.runtime.core.tasks.user_code.section_parts import make_section_parts
+
+
+class _OwnParts(NamedTuple):
+    """A user's model with its roles, and the other arguments of `make_task`."""
+
+    model: FunctionalModule
+    is_torch: bool
+    objective: Objective
+    optimizer: optax.GradientTransformation | None
+    shapes: BatchShapes | None
+    inputs: Template
 
 
 @pause_collector()
@@ -70,6 +85,7 @@ def make_task(
     shapes: BatchShapes | None = None,
     inputs: Template = "x",
     cuts_blocks: bool = False,
+    kept: KeptRoles = NEW_RUN,
 ) -> Task:
     """Builds the task of a scheme, with optional overrides from Python.
 
@@ -87,6 +103,7 @@ def make_task(
         inputs: The arrays of a batch that a built-in loss passes to `model`.
         cuts_blocks: Whether the model will be cut between its blocks, for stages that
             have hosts of their own.
+        kept: The roles with which a stored run of `model` began.
 
     Raises:
         ValueError: If the model, data and loss are incompatible.
@@ -100,42 +117,26 @@ def make_task(
     """
     if loss is None:
         scheme = replace(scheme, train=balance_classes(scheme.train, data))
-    unadapted = model
-    if model is not None:
-        model = adapt_model(model, scheme.train)
-    if model is not None and scheme.train.adapt and scheme.train.adapt.base:
-        axes = find_model_axes(make_mesh_axes(scheme))
-        model = select_submodule(model, lambda x: narrow_base(x, scheme.train, axes))
     if shapes is None and data is not None:
         shapes = data.example_shapes()
-    if model is not None and scheme.train.products != "none" and _is_torch(model):
-        model = use_products(model, scheme.train.products)
     if model is None:
         task = make_built_in_task(
             scheme, data, loss, optimizer, cuts_blocks=cuts_blocks
         )
-    elif pipeline := next(iter_active_strategies(scheme, Pipeline), None):
-        task = _make_pipeline_task(
-            scheme, pipeline, model, loss, optimizer, shapes, inputs
-        )
     else:
-        # This only looks for buffers, and hundreds of adapters are slow to build.
-        objective = make_objective(scheme.train, loss, inputs, model=unadapted)
-        full = _prepare_model(scheme, model, objective, shapes, cuts_blocks)
-        if cuts_blocks and full.router:
-            full = list_unlike_blocks(full)
-        task = build_task(
-            scheme.train,
-            full,
-            objective,
-            optimizer,
-            inputs=inputs,
-            shapes=shapes,
-            cuts_blocks=cuts_blocks,
+        is_torch = _is_torch(model)
+        objective = make_objective(
+            scheme.train, loss, inputs, rounds_inputs=not is_torch
         )
-        if _gathers_parameters(scheme):
-            task = task._replace(layer_dims=find_layer_dims(full.block_use.path))
-    if model is not None:
+        model, full = _functionalize_own(
+            scheme, model, objective, shapes, kept, is_torch
+        )
+        objective = objective.keep_exact(full.roles)
+        own = _OwnParts(full, is_torch, objective, optimizer, shapes, inputs)
+        if pipeline := next(iter_active_strategies(scheme, Pipeline), None):
+            task = _make_pipeline_task(scheme, pipeline, own)
+        else:
+            task = _make_whole_task(scheme, own, cuts_blocks)
         task = assign_dim_names(scheme, name_planned_dims(scheme, model, task))
     task = expose_optimizer(task, scheme, cuts_blocks=cuts_blocks)
     # Federated averaging can weight each site (data owner) by its number of examples.
@@ -152,18 +153,62 @@ def _gathers_parameters(scheme: Scheme) -> bool:
     return any(zero.stage == 3 for _, zero in iter_active_strategies(scheme, Zero))
 
 
-def _prepare_model(
+def _functionalize_own(
     scheme: Scheme,
     model: nnx.Module | ModuleFactory,
     objective: Objective,
     shapes: BatchShapes | None,
-    cuts_blocks: bool,
+    kept: KeptRoles,
+    is_torch: bool,
+) -> tuple[nnx.Module | ModuleFactory, FunctionalModule]:
+    """Returns a user's model with its adapters, also as functions with its roles."""
+    train = scheme.train
+    adapted = adapt_model(model, train)
+    if train.adapt and train.adapt.base:
+        axes = find_model_axes(make_mesh_axes(scheme))
+        adapted = select_submodule(adapted, lambda x: narrow_base(x, train, axes))
+    if train.products != "none" and is_torch:
+        adapted = use_products(adapted, train.products)
+    full = functionalize(adapted)
+    # PyTorch's layers declare their roles, which spares building them once more.
+    plain = functionalize(model) if train.adapt and not is_torch else full
+    roles, uses = find_roles(plain, objective, shapes, train, kept)
+    check_state(scheme, roles)
+    full = full._replace(roles={**full.roles, **roles})
+    if train.adapt and uses:
+        full = adapt_matrices(
+            full, trace_init(plain.init), uses, train.adapt, make_adapter_key(train)
+        )
+    return adapted, full
+
+
+def _make_whole_task(scheme: Scheme, own: _OwnParts, cuts_blocks: bool) -> Task:
+    """Builds the task of a user-defined model that no pipeline of the mesh divides."""
+    full = _find_used_blocks(scheme, own, cuts_blocks)
+    if cuts_blocks and full.router:
+        full = list_unlike_blocks(full)
+    task = build_task(
+        scheme.train,
+        full,
+        own.objective,
+        own.optimizer,
+        inputs=own.inputs,
+        shapes=own.shapes,
+        cuts_blocks=cuts_blocks,
+    )
+    if _gathers_parameters(scheme):
+        return task._replace(layer_dims=find_layer_dims(full.block_use.path))
+    return task
+
+
+def _find_used_blocks(
+    scheme: Scheme, own: _OwnParts, cuts_blocks: bool
 ) -> FunctionalModule:
-    """Returns a model as functions, with its blocks if the scheme has use for them."""
-    full, train = functionalize(model), scheme.train
+    """Returns a model with its blocks, if the scheme has use for them."""
+    full, objective, shapes, train = own.model, own.objective, own.shapes, scheme.train
     moves_blocks = train.offload == "parameters" or cuts_blocks
     has_rows = any(iter_active_strategies(scheme, Rows))
-    if train.products != "none" and not _is_torch(model):
+    if train.products != "none" and not own.is_torch:
         if shapes is None:
             raise ValueError("`products` needs the `shapes` of a batch for your model")
         if has_rows:
@@ -176,7 +221,7 @@ def _prepare_model(
             full, objective, shapes, train.remat, moves_blocks, train.products
         )
     needs_blocks = moves_blocks or train.remat != "none"
-    if full.num_blocks or shapes is None or _is_torch(model):
+    if full.num_blocks or shapes is None or own.is_torch:
         return full
     if not (needs_blocks or _gathers_parameters(scheme) or is_deep(full)):
         return full
@@ -191,39 +236,27 @@ def _prepare_model(
 
 
 def _make_pipeline_task(
-    scheme: Scheme,
-    pipeline: tuple[Axis, Pipeline],
-    model: nnx.Module | ModuleFactory,
-    loss: LossFn | None,
-    optimizer: optax.GradientTransformation | None,
-    shapes: BatchShapes | None,
-    inputs: Template,
+    scheme: Scheme, pipeline: tuple[Axis, Pipeline], own: _OwnParts
 ) -> Task:
     """Builds the task of a user-defined model that is split into pipeline stages."""
-    if shapes is None:
+    if own.shapes is None:
         raise ValueError("pipelining a user-defined model needs the batch's `shapes`")
-    objective = make_objective(scheme.train, loss, inputs, model=model)
     try:
-        return _cut_trace(scheme, pipeline, model, objective, optimizer, shapes, inputs)
+        return _cut_trace(scheme, pipeline, own, own.shapes)
     except NoSectionsError as error:
         raise LegalityError((report_uncut(pipeline[0], error.reason),)) from None
 
 
 def _cut_trace(
-    scheme: Scheme,
-    pipeline: tuple[Axis, Pipeline],
-    model: nnx.Module | ModuleFactory,
-    objective: Objective,
-    optimizer: optax.GradientTransformation | None,
-    shapes: BatchShapes,
-    inputs: Template,
+    scheme: Scheme, pipeline: tuple[Axis, Pipeline], own: _OwnParts, shapes: BatchShapes
 ) -> Task:
     """Builds a pipeline's task from the loss's trace, or raises `NoSectionsError`."""
     train, (axis, strategy) = scheme.train, pipeline
-    full, name = functionalize(model), "the model"
+    full, name = own.model, "the model"
+    objective, optimizer, inputs = own.objective, own.optimizer, own.inputs
     # The stages recompute their own blocks.
     plain = replace(train, remat="none")
-    if is_traced := not (full.num_blocks or _is_torch(model)):
+    if is_traced := not (full.num_blocks or own.is_torch):
         full = find_blocks(full, objective, shapes, "none", products=train.products)
     whole = build_task(
         plain, full, objective, optimizer, 0, inputs, shapes, cuts_blocks=True

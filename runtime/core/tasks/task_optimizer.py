@@ -15,10 +15,11 @@ hyperparameters.
 """
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
+import jax.numpy as jnp
 import numpy as np
 import optax
 
@@ -28,7 +29,6 @@ from diamond.compiler.optimizers.build import (
     check_mask,
     make_mask_fn,
 )
-from diamond.compiler.optimizers.muon.matrices import describe_muon
 from diamond.compiler.parallelism.stages.block_paths import (
     BlockMap,
     find_layer_dims,
@@ -40,11 +40,19 @@ from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
 )
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.passes.begin_plan import make_mesh_axes
+from diamond.compiler.plan.roles import (
+    ArrayRole,
+    Roles,
+    format_path,
+    make_role_finder,
+    name_role,
+)
 from diamond.compiler.step.eval_params import find_eval_sources, name_optimizer_arrays
-from diamond.compiler.step.lookups import name_table_dims
+from diamond.compiler.step.lookups import select_tables
 from diamond.compiler.step.task import Numbers, OptimizerTraits, Task, trace_init
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
-from diamond.dsl.legality.timeline import list_optimizing_servers
+from diamond.dsl.legality.timeline import iter_phases, list_optimizing_servers
+from diamond.dsl.vocabulary.compression import OneBit
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS, NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.parallelism import Rows
@@ -65,6 +73,7 @@ from diamond.runtime.core.tasks.optimizers import (
     check_transformation,
     check_user_optimizer,
 )
+from diamond.runtime.core.tasks.roles import describe_roles, note_unknown
 from diamond.runtime.core.tasks.varied import vary_task
 
 _RATE_BLOCK = 4096  # The log computes the learning rates of this many steps at once.
@@ -121,10 +130,12 @@ def make_optimizer(
         return adapt_lookahead(optimizer)
 
     def join(
-        layout: ParamLayout | None, numbers: Numbers | None, dims: Any
+        layout: ParamLayout | None, numbers: Numbers | None, tables: Roles
     ) -> Optimizer:
+        find_role = make_role_finder({**model.roles, **tables})
+
         def build_call(call: Call, numbers: Numbers | None = None) -> Optimizer:
-            built = build_optimizer_for(call, train.steps, dims, layout, numbers)
+            built = build_optimizer_for(call, train.steps, find_role, layout, numbers)
             if built is None:
                 raise ValueError(f"`{call.name}` must return an optax transformation")
             return adapt(built)
@@ -137,23 +148,26 @@ def make_optimizer(
         return groups.partition(rest, build_call)
 
     def build(
-        layout: ParamLayout | None = None, numbers: Any = None, dims: Any = model.dims
+        layout: ParamLayout | None = None,
+        numbers: Any = None,
+        tables: Mapping[str, ArrayRole] = {},
     ) -> Optimizer:
-        joined = join(layout, numbers, dims)
+        joined = join(layout, numbers, tables)
         joined = vmap_over_blocks(joined, num_shown, path) if is_by_blocks else joined
         return groups.apply_rates(joined, layout) if has_groups else joined
 
-    def describe(dims: Any = model.dims) -> str:
-        def has_muon(group: Group) -> bool:
-            return (
-                not group.frozen and (group.optimizer or train.optimizer).name == "muon"
-            )
+    def has_muon(group: Group) -> bool:
+        return not group.frozen and (group.optimizer or train.optimizer).name == "muon"
 
-        own = jax.tree.map(
-            lambda x, m: x if m else (), params, groups.map(has_muon, params)
-        )
-        muon = describe_muon(dims, own) if joins_shards else ""
-        return f"{groups.describe()}\n\n{muon}".strip()
+    flags = jax.tree.leaves_with_path(
+        groups.map(has_muon, params) if joins_shards else {}
+    )
+    of_muon = [format_path(keys) for keys, flag in flags if flag]
+    note_unknown(model.roles, of_muon, "`muon` leaves to Adam")
+
+    def describe(tables: Mapping[str, ArrayRole] = {}) -> str:
+        roles = describe_roles(model._replace(roles={**model.roles, **tables}), of_muon)
+        return f"{groups.describe()}\n\n{roles}".strip()
 
     if override is not None:
         check_transformation(override)
@@ -162,14 +176,15 @@ def make_optimizer(
         check_mask(
             call,
             unstack_blocks(params, num_stacked, path) if is_by_blocks else params,
+            make_role_finder(model.roles),
         )
         if is_by_blocks and is_renamed:
-            _check_alike(call, unstack_blocks(params, num_stacked, path), path)
+            _check_alike(call, unstack_blocks(params, num_stacked, path), model)
     if is_opaque:
         check_user_optimizer(optimizer, params)
     mask_trained = functools.partial(groups.map, lambda group: not group.frozen)
     return optimizer, OptimizerTraits(
-        opaque=join(None, None, model.dims) if is_opaque else None,
+        opaque=join(None, None, {}) if is_opaque else None,
         for_shards=build if joins_shards or (num_stacked and train.groups) else None,
         rebuild=build if override is None else None,
         mask_trained=mask_trained if has_groups else None,
@@ -180,11 +195,15 @@ def make_optimizer(
     )
 
 
-def _check_alike(call: Call, params: Any, path: str) -> None:
+def _check_alike(call: Call, params: Any, model: FunctionalModule) -> None:
     """Raises `ValueError` if an optimizer's `mask` tells the blocks apart."""
     if (mask := dict(call.arguments).get("mask")) is None:
         return
-    flags = group_blocks(make_mask_fn(str(mask))(params), path, lambda x, *_: x)
+    path, select = (
+        model.block_use.path,
+        make_mask_fn(str(mask), make_role_finder(model.roles)),
+    )
+    flags = group_blocks(select(params), path, lambda x, *_: x)
     first, *rest = flags[path].values()
     if any(block != first for block in rest):
         raise ValueError(
@@ -203,17 +222,19 @@ def expose_optimizer(task: Task, scheme: Scheme, *, cuts_blocks: bool = False) -
     schedule. In population-based training, all members run one compiled program but
     need their own hyperparameters, so these become part of the optimizer's state.
 
-    Evaluations also look into an optimizer that keeps the model in its state.
+    Evaluations also look into an optimizer that keeps the model in its state, and the
+    scheme's own optimizer leaves the model's buffers alone.
     """
     rate = find_rate_schedule(scheme)
+    task = _hold_buffers(task, scheme)
     traits = task.optimizer_traits
     for _, rows in iter_strategies(scheme, Rows):
-        # Muon updates a parameter with Adam if one of its dims is named `vocab`, so the
-        # optimizer is rebuilt with that name on the tables' rows.
+        # A guess by their rank would have given the tables to Muon.
         if traits.for_shards and traits.rebuild:
-            dims = name_table_dims(task, rows)
-            build = functools.partial(traits.rebuild, dims=dims)
-            describe = functools.partial(traits.describe, dims)
+            paths = select_tables(task.tables, rows)
+            tables = {path: name_role(path, ("vocab", "embed"), 2) for path in paths}
+            build = functools.partial(traits.rebuild, tables=tables)
+            describe = functools.partial(traits.describe, tables)
             traits = traits._replace(for_shards=build, rebuild=build, describe=describe)
             task = task._replace(optimizer=build(), optimizer_traits=traits)
     if rate and traits.rebuild:
@@ -222,6 +243,48 @@ def expose_optimizer(task: Task, scheme: Scheme, *, cuts_blocks: bool = False) -
     if has_population(scheme):
         task = vary_task(task, scheme.train.optimizer, (x.path for x in scheme.vary))
     return _expose_eval_params(task, scheme, cuts_blocks) if traits.opaque else task
+
+
+def _hold_buffers(task: Task, scheme: Scheme) -> Task:
+    """Keeps a buffer among the parameters from being decayed or sent.
+
+    The optimizer's state keeps its structure. One from Python does what its author has
+    written, and a server or `onebit` cannot treat any parameter apart.
+    """
+    traits, params = task.optimizer_traits, task.abstract_params()
+    rebuild, mask_others = traits.rebuild, traits.mask_trained
+
+    def is_buffer(keys: tuple[Any, ...], _: Any = None) -> bool:
+        role = task.roles.get(format_path(keys))
+        return role is not None and role.kind == "buffer"
+
+    flags = jax.tree.leaves(jax.tree.map_with_path(is_buffer, params))
+    is_uniform = list_optimizing_servers(scheme) or any(iter_phases(scheme, OneBit))
+    if rebuild is None or traits.opaque or is_uniform or all(flags) or not any(flags):
+        return task
+
+    def hold(keys: tuple[Any, ...], x: jax.Array) -> jax.Array:
+        return jnp.zeros_like(x) if is_buffer(keys) else x
+
+    def build(*args: Any, **kwargs: Any) -> Optimizer:
+        inner = rebuild(*args, **kwargs)
+
+        def update(gradients: Any, state: Any, params: Any = None) -> Any:
+            updates, state = inner.update(gradients, state, params)
+            return jax.tree.map_with_path(hold, updates), state
+
+        return optax.GradientTransformation(inner.init, update)
+
+    def mask_trained(params: Any) -> Any:
+        mask = (
+            mask_others(params) if mask_others else jax.tree.map(lambda _: True, params)
+        )
+        return jax.tree.map_with_path(lambda keys, x: x and not is_buffer(keys), mask)
+
+    traits = traits._replace(
+        for_shards=traits.for_shards and build, rebuild=build, mask_trained=mask_trained
+    )
+    return task._replace(optimizer=build(), optimizer_traits=traits)
 
 
 def _expose_eval_params(task: Task, scheme: Scheme, is_cut: bool) -> Task:

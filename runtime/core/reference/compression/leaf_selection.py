@@ -12,10 +12,13 @@ Dense leaves get the plain mean over the replicas.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
+import numpy as np
+
+from diamond.compiler.plan.roles import ArrayRole
 from diamond.dsl.vocabulary import OneBit, PowerSgd, Sign
 from diamond.dsl.vocabulary.queries.traits import VECTOR_CODECS
 from diamond.runtime.core.reference.vectors import Array, Leaves
@@ -24,7 +27,10 @@ ONE_BIT_BLOCK = 1024  # Values per scale in `onebit`, which has no `block` argum
 
 
 def find_compressed_leaves(
-    config: Any, leaves: Leaves, paths: Sequence[str]
+    config: Any,
+    leaves: Leaves,
+    paths: Sequence[str],
+    roles: Mapping[str, ArrayRole] = {},
 ) -> list[int]:
     """Returns the indices of the leaves that the codec compresses.
 
@@ -32,32 +38,47 @@ def find_compressed_leaves(
         config: Codec settings from the scheme, for any codec but `none`.
         leaves: One replica's arrays. Only the shapes are used.
         paths: Slash-separated parameter path of each leaf.
+        roles: Those that `powersgd` goes by.
 
     Example:
-        >>> import numpy as np
         >>> from diamond.dsl.vocabulary import Int8
         >>> leaves, paths = [np.ones(2), np.ones((2, 3))], ["layer/b", "layer/w"]
         >>> find_compressed_leaves(Int8(exclude=("*/w",)), leaves, paths)
         [0]
     """
     return [
-        i for i, leaf in enumerate(leaves) if _is_compressed(config, leaf, paths[i])
+        i
+        for i, leaf in enumerate(leaves)
+        if _is_compressed(config, leaf, paths[i], roles.get(paths[i]))
     ]
 
 
-def _is_compressed(config: Any, leaf: Array, path: str) -> bool:
+def _is_compressed(config: Any, leaf: Array, path: str, role: ArrayRole | None) -> bool:
     if any(fnmatchcase(path, pattern) for pattern in config.exclude):
         return False
     if leaf.ndim < 2:
         return isinstance(config, VECTOR_CODECS)
     if isinstance(config, PowerSgd):
-        n, m = choose_matrix_shape(leaf.shape)
+        if role and not role.has_matrices:
+            return False
+        n, m = list_matrices(leaf, role).shape[-2:]
         # The factors have shapes [n, rank] and [m, rank].
         return 2 * min(config.rank, n, m) * (n + m) < n * m
     if isinstance(config, Sign | OneBit):
         block = config.block if isinstance(config, Sign) else ONE_BIT_BLOCK
         return leaf.size >= block
     return True
+
+
+def list_matrices(leaf: Array, role: ArrayRole | None) -> Array:
+    """Returns a leaf as a stack `[count, n, m]`, or without a role as one matrix."""
+    if role is None:
+        return leaf.reshape(choose_matrix_shape(leaf.shape))
+    dims = *role.inputs, *role.outputs
+    n, m = (
+        math.prod(leaf.shape[x] for x in side) for side in (role.inputs, role.outputs)
+    )
+    return np.moveaxis(leaf, dims, range(-len(dims), 0)).reshape(-1, n, m)
 
 
 def choose_matrix_shape(shape: tuple[int, ...]) -> tuple[int, int]:

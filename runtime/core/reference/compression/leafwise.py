@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from numpy.typing import DTypeLike
 
+from diamond.compiler.plan.roles import ArrayRole
 from diamond.dsl.vocabulary import Term
 from diamond.runtime.core.reference import noise
 from diamond.runtime.core.reference.compression.leaf_selection import (
@@ -36,11 +37,13 @@ class LeafContext:
         leaf_index: Position among the sent leaves, which seeds the noise. It counts
             dense leaves but no frozen ones, so it is no index into the paths.
         dims: The names of the leaf's dims, where they are known.
+        role: The leaf's, if a trace or a group has found it.
     """
 
     exchange: ExchangeContext
     leaf_index: int
     dims: tuple[str, ...] = ()
+    role: ArrayRole | None = None
 
     def derive_seed(self, stream: Stream) -> int:
         """Returns a seed specific to this leaf and this group of members."""
@@ -55,8 +58,9 @@ class LeafContext:
 
 
 def _make_leaf_context(exchange: ExchangeContext, index: int) -> LeafContext:
-    dims = exchange.dims.get(exchange.paths[index], ())
-    return LeafContext(exchange, exchange.count_sent(index), dims)
+    path = exchange.paths[index]
+    dims, role = exchange.dims.get(path, ()), exchange.roles.get(path)
+    return LeafContext(exchange, exchange.count_sent(index), dims, role)
 
 
 class LeafCodec(NamedTuple):
@@ -85,7 +89,9 @@ class LeafCodec(NamedTuple):
         self, config: Term, leaves: Leaves, num_members: int, context: ExchangeContext
     ) -> MemberState:
         """Returns the initial state of a member that sends `leaves`."""
-        compressed_indices = find_compressed_leaves(config, leaves, context.paths)
+        compressed_indices = find_compressed_leaves(
+            config, leaves, context.paths, context.roles
+        )
         return tuple(
             self.init_leaf(config, leaf, _make_leaf_context(context, index))
             if index in compressed_indices
@@ -111,7 +117,9 @@ class LeafCodec(NamedTuple):
         Returns:
             The mean of each leaf, which all members share, and the new states.
         """
-        compressed_indices = find_compressed_leaves(config, values[0], context.paths)
+        compressed_indices = find_compressed_leaves(
+            config, values[0], context.paths, context.roles
+        )
         means, states_by_leaf = [], []
         for index in range(len(values[0])):
             arrays = [leaves[index] for leaves in values]

@@ -2,8 +2,9 @@
 
 Members (model replicas) average two thin factors instead of a full array (leaf).
 `leafwise.LeafCodec` calls this module once per compressed leaf v_i, which is reshaped
-to the [n, m] matrix with the smallest n + m. With r = min(rank, n, m), a shared
-factor Q of shape [m, r] that starts out random, and error feedback residuals e_i,
+to the [n, m] matrix with the smallest n + m. A leaf with a role is instead a stack of
+matrices of inputs by outputs, each treated by itself. With r = min(rank, n, m), a
+shared factor Q of shape [m, r] that starts out random, and feedback residuals e_i,
 
     M_i  = v_i + e_i
     P    = orthonormalize(mean_i M_i Q)
@@ -19,13 +20,14 @@ References:
     for distributed optimization", arXiv 1905.13727, 2019.
 """
 
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 
 from diamond.dsl.vocabulary import PowerSgd
 from diamond.runtime.core.reference.compression.leaf_selection import (
-    choose_matrix_shape,
+    list_matrices,
 )
 from diamond.runtime.core.reference.compression.leafwise import LeafContext
 from diamond.runtime.core.reference.compression.orthonormal import gram_schmidt
@@ -42,10 +44,12 @@ class PowerSgdState(NamedTuple):
 
 def init(config: PowerSgd, leaf: Array, context: LeafContext) -> PowerSgdState:
     """Returns a state with Q sampled uniformly from [-1, 1) and a zero residual."""
-    num_rows, num_columns = choose_matrix_shape(leaf.shape)
+    *stack, num_rows, num_columns = list_matrices(leaf, context.role).shape
     rank = min(config.rank, num_rows, num_columns)
+    if context.role:  # All matrices with so many outputs start alike.
+        context = replace(context, leaf_index=0)
     samples = context.sample_initial(Stream.FACTORS, num_columns * rank, leaf.dtype)
-    q = samples.reshape(num_columns, rank)
+    q = np.tile(samples.reshape(num_columns, rank), (*stack, 1, 1))
     return PowerSgdState(q, np.zeros_like(leaf) if config.feedback else None)
 
 
@@ -61,33 +65,40 @@ def average_leaf(
         config: Codec settings.
         values: v_i for each member, all of the same shape.
         states: Each member's state.
-        context: Unused, since only `init` is random.
+        context: Has the leaf's role.
 
     Returns:
         The approximate mean, shaped like the leaf, and the new states.
     """
-    shape = values[0].shape
+    like = values[0]
+    places = list_matrices(np.arange(like.size).reshape(like.shape), context.role)
+
+    def to_leaf(matrices: Array) -> Array:
+        flat = np.empty(like.size, matrices.dtype)
+        flat[places] = matrices
+        return flat.reshape(like.shape)
+
     inputs = add_residuals(values, [state.residual for state in states])
-    matrices = [array.reshape(choose_matrix_shape(shape)) for array in inputs]
+    matrices = [array.ravel()[places] for array in inputs]
     p, local_qs = factorize(matrices, states[0].q)
     # P has zero columns if the mean has rank below r. Keep the old Q there, because a
     # zero column of Q would stay zero forever.
-    q = np.where(p.any(axis=0), average(local_qs), states[0].q)
-    mean = (p @ q.T).reshape(shape)
+    q = np.where(p.any(axis=-2, keepdims=True), average(local_qs), states[0].q)
+    mean = to_leaf(p @ q.mT)
     if not config.feedback:
         return mean, [PowerSgdState(q, None)] * len(values)
     # The paper subtracts the shared mean instead of the member's projection. The means
     # agree in exact arithmetic, but the paper's residuals drift apart without bound.
     pairs = zip(matrices, local_qs, strict=True)
-    residuals = [matrix - p @ local_q.T for matrix, local_q in pairs]
-    return mean, [PowerSgdState(q, residual.reshape(shape)) for residual in residuals]
+    residuals = [matrix - p @ local_q.mT for matrix, local_q in pairs]
+    return mean, [PowerSgdState(q, to_leaf(residual)) for residual in residuals]
 
 
 def factorize(matrices: list[Array], q: Array) -> tuple[Array, list[Array]]:
     """Runs one power iteration on the mean of `matrices`.
 
     Args:
-        matrices: Each member's M_i, shape `[n, m]`.
+        matrices: Each member's M_i, shape `[n, m]`, or stacks of these.
         q: Previous right factor, shape `[m, r]`.
 
     Returns:
@@ -99,5 +110,6 @@ def factorize(matrices: list[Array], q: Array) -> tuple[Array, list[Array]]:
         array([[0., 0.],
                [3., 4.]])
     """
-    p = gram_schmidt(average([matrix @ q for matrix in matrices]))
-    return p, [matrix.T @ p for matrix in matrices]
+    products = average([matrix @ q for matrix in matrices])
+    p = np.vectorize(gram_schmidt, signature="(n,r)->(n,r)")(products)
+    return p, [matrix.mT @ p for matrix in matrices]

@@ -21,6 +21,7 @@ import math
 import ml_dtypes
 import numpy as np
 
+from diamond.compiler.plan.roles import ArrayRole
 from diamond.dsl.vocabulary import TileTopK
 from diamond.runtime.core.reference.compression.leafwise import LeafContext
 from diamond.runtime.core.reference.compression.topk import LeafResidual
@@ -49,7 +50,7 @@ def average_leaf(
     exchange, like = context.exchange, values[0]
     if like.size == 0:
         return like, states
-    places = list_tiles(like.shape, context.dims, config.tile)
+    places = list_tiles(like.shape, context.dims, config.tile, context.role)
     _, height, width = places.shape
     left, right = (_make_basis(n).astype(like.dtype) for n in (height, width))
     k = max(config.at_least, round(config.density * height * width))
@@ -79,7 +80,12 @@ def average_leaf(
     return from_tiles(total / divisor), new_states
 
 
-def list_tiles(shape: tuple[int, ...], dims: tuple[str, ...], limit: int) -> Array:
+def list_tiles(
+    shape: tuple[int, ...],
+    dims: tuple[str, ...],
+    limit: int,
+    role: ArrayRole | None = None,
+) -> Array:
     """Returns the flat position of each value, `[num_tiles, height, width]`.
 
     Example:
@@ -97,6 +103,7 @@ def list_tiles(shape: tuple[int, ...], dims: tuple[str, ...], limit: int) -> Arr
     else:
         split = max(len(sides) - 1, 0)
     inputs, outputs = math.prod(sides[:split]), math.prod(sides[split:])
+    inputs, outputs = (role and role.find_sides(shape)) or (inputs, outputs)
     height, width = (
         max(d for d in range(1, min(n, limit) + 1) if n % d == 0)
         for n in (inputs, outputs)

@@ -425,4 +425,4 @@ def _make_context(
         if shapes.get(path) == array.shape:
             dims[path] = axis.sharding.dims.get(path, ())
     context = axis.make_context(group, tuple(paths), exchange_index)
-    return replace(context, dims=dims, frozen=())
+    return replace(context, dims=dims, roles={}, frozen=())

@@ -30,6 +30,7 @@ from diamond.dsl.vocabulary.plugins import PluginLoss, PluginModel
 from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.runtime.core.data import Dataset
 from diamond.runtime.core.data.python.user_datasets import count_held_out
+from diamond.runtime.core.data.rules import NEW_RUN, KeptRoles
 from diamond.runtime.core.models import ModuleFactory
 from diamond.runtime.core.models.array_trees import make_tree_factory
 from diamond.runtime.core.models.modes import (
@@ -128,6 +129,7 @@ class UserParts:
         template: Template = None,
         *,
         cuts_blocks: bool = False,
+        kept: KeptRoles = NEW_RUN,
     ) -> Task:
         """Builds the task and checks any user-defined parts against a batch.
 
@@ -138,6 +140,7 @@ class UserParts:
             read_batch: Returns a real batch to test the loss on. None without data.
             template: The user's tree for a batch. By default, a flat dict.
             cuts_blocks: As for the function `make_task`.
+            kept: Likewise.
 
         Raises:
             ValueError: If the model, data, loss and optimizer are incompatible.
@@ -158,7 +161,12 @@ class UserParts:
             else self.model
         )
         build = functools.partial(
-            make_task, data=data, model=model, shapes=shapes, cuts_blocks=cuts_blocks
+            make_task,
+            data=data,
+            model=model,
+            shapes=shapes,
+            cuts_blocks=cuts_blocks,
+            kept=kept,
         )
         if self.model is None and not {"x", "y"} <= shapes.keys():
             raise ValueError(

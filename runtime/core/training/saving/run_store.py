@@ -30,7 +30,7 @@ from diamond.runtime.base.processes.finite_check import FiniteCheck
 from diamond.runtime.base.processes.frozen_check import check_frozen, record_checksums
 from diamond.runtime.base.processes.peer_failure import as_peer_failure
 from diamond.runtime.base.processes.peers import ALONE, Peers, fail_together
-from diamond.runtime.base.storage.run_layout import PADDED, RunDirectory
+from diamond.runtime.base.storage.run_layout import PADDED, ROLES, RunDirectory
 from diamond.runtime.base.system.background import run_in_background
 from diamond.runtime.base.system.notes import as_warning
 from diamond.runtime.core.checkpoints import (
@@ -45,6 +45,7 @@ from diamond.runtime.core.checkpoints.data_checksums import ChecksumStore
 from diamond.runtime.core.checkpoints.identity import PACKINGS
 from diamond.runtime.core.data.dataset import Fingerprint
 from diamond.runtime.core.data.place import Place
+from diamond.runtime.core.tasks.roles import encode_roles
 from diamond.runtime.core.training.engine import Engine
 from diamond.runtime.core.training.saving.places import (
     LOADERS,
@@ -293,6 +294,8 @@ def describe_session(session: "Session", layout: str = "mesh") -> identity.Meta:
         meta[PACKINGS] = {path: [*packing] for path, packing in packings.items()}
     if list_padding_axes(session.scheme) and not session.task.is_unpadded:
         meta[PADDED] = True
+    if task.roles:
+        meta[ROLES] = encode_roles(task.roles)
     if session.code_digests:
         meta[identity.CODE] = session.code_digests
     return meta

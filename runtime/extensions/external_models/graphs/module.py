@@ -32,6 +32,7 @@ from diamond.runtime.extensions.external_models.graphs.graph import (
     TensorSpec,
 )
 from diamond.runtime.extensions.external_models.graphs.head import split_head
+from diamond.runtime.extensions.external_models.graphs.interpreter import list_unpooled
 
 
 class Layer(nnx.Module):
@@ -134,6 +135,15 @@ class GraphModule(PoolsVariables):
         rngs = self.graph_rngs
         key: jax.Array = rngs.key[...] if self.deterministic else rngs()
         return key
+
+    def list_unpooled(self) -> set[tuple[str, ...]]:
+        """Returns the paths of the buffers that the model's own code writes."""
+        graph = self.graph_model.graphs.get("train")
+        return (
+            {tuple(name.split(".")) for name in list_unpooled(graph)}
+            if graph
+            else set()
+        )
 
     def locate_blocks(self) -> tuple[str, int]:
         """Returns the path of the main list of blocks, and their number."""
