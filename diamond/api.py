@@ -205,9 +205,9 @@ def compile(
     less memory. If the model is a mixture of experts, Diamond adds its load-balancing
     term to your loss.
 
-    An `nnx.Variable` that is neither a parameter nor a batch statistic is averaged
-    after each step, over the replicas that synchronize at every step. An integer one,
-    such as a counter, is not averaged, so your code must keep it equal on all devices.
+    An `nnx.Variable` that your model writes is combined after each step, over the
+    replicas that synchronize at every step: counts are added up, means are averaged,
+    and the largest maximum is kept. A warning names any that is none of these.
 
     Args:
         scheme: The training configuration.

@@ -18,7 +18,7 @@ FEATURES = {
     "lora": (f"{LORA}; optimizer = adam(lr = 0.02)", ""),
     "lora and muon": (f"{LORA}; {MUON}", ""),
     "products": (f"products = int8; {SGD}", ""),
-    "lora and products": (f"{LORA}; products = fp8; {SGD}", ""),
+    "lora and products": (f"{LORA}; products = int8; optimizer = sgd(lr = 0.003)", ""),
     "powersgd": (SGD, "replicas over gpu { compression = powersgd(rank = 2) }"),
     "mask": (
         'optimizer = adamw(lr = 0.02, weight_decay = 1, mask = "role:matrix")',

@@ -4,8 +4,10 @@ Run it on one core: `taskset -c 0 python -m benchmarks.step_time.muon_speed`.
 """
 
 import argparse
+import functools
 import time
 from collections.abc import Callable
+from typing import Any
 
 import jax
 import numpy as np
@@ -14,8 +16,8 @@ import optax
 import diamond
 from benchmarks.common.interleave import compared
 from benchmarks.common.paths import ROOT
-from diamond.compiler.optimizers.muon.matrices import make_matrix_finder
 from diamond.compiler.optimizers.muon.optimizer import muon
+from diamond.compiler.plan.roles import format_path, list_dims, make_role_finder
 from diamond.compiler.step.task import Params
 from diamond.runtime.core.tasks.task import make_task
 
@@ -32,10 +34,17 @@ def main() -> None:
         lambda x: jax.device_put(rng.normal(size=x.shape).astype(x.dtype)),
         task.abstract_params(),
     )
-    matrices = make_matrix_finder(task.dims)
+    find_role = make_role_finder({}, list_dims(task.dims))
+
+    def find_numbers(keys: tuple[Any, ...], x: jax.Array) -> Any:
+        role = find_role(format_path(keys), x.ndim)
+        numbers = optax.contrib.MuonDimensionNumbers(role.inputs, role.outputs)
+        return numbers if role.kind == "matrix" else None
+
+    matrices = functools.partial(jax.tree.map_with_path, find_numbers)
     theirs = optax.contrib.muon(0.02, muon_weight_dimension_numbers=matrices)
     ratio = compared(
-        _compile_update("ours", muon(0.02, dims=task.dims), params),
+        _compile_update("ours", muon(0.02, find_role=find_role), params),
         _compile_update("optax's", theirs, params),
         pairs=PAIRS,
     )

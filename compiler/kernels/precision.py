@@ -63,7 +63,7 @@ def fp32_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
     Args:
         subscripts: Einsum specification for two operands.
         a: First operand.
-        b: Second operand, with the same dtype as `a`.
+        b: Second operand, with the same dtype as `a`, unless one of them has fp32.
 
     Example:
         >>> x = jnp.ones((2, 3), jnp.bfloat16)
@@ -71,7 +71,7 @@ def fp32_einsum(subscripts: str, a: jax.Array, b: jax.Array) -> jax.Array:
         dtype('float32')
     """
     out_dtype = jnp.promote_types(a.dtype, jnp.float32)
-    if a.dtype == out_dtype:
+    if out_dtype in (a.dtype, b.dtype):
         return jnp.einsum(subscripts, a, b)
 
     def forward(a: jax.Array, b: jax.Array) -> jax.Array:

@@ -94,7 +94,7 @@ def check_rules(plan: Plan, *, blocks_path: str, is_stage: bool) -> None:
             if is_divided:
                 _check_divided_outer(plan, agreement, rule.outer, blocks_path)
             if not is_stage:
-                check_mask(rule.outer, ParamTrees(tensors).shapes)
+                check_mask(rule.outer, ParamTrees(tensors).shapes, plan.find_role)
 
 
 def _check_moments(plan: Plan, agreement: Agreement) -> None:

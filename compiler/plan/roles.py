@@ -52,8 +52,8 @@ class ArrayRole:
     """
 
     kind: Kind
-    inputs: Dims = ()
-    outputs: Dims = ()
+    inputs: tuple[int, ...] = ()
+    outputs: tuple[int, ...] = ()
     combination: Combination | None = None
     source: Literal["declared", "guessed", "found"] = "found"
     is_exact: bool = False

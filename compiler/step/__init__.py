@@ -9,7 +9,8 @@ which has the step itself:
    `local_loss.py` selects. `accumulation.py` splits the batch into microbatches.
 2. The replicas average their gradients, if that is due (`bound_exchanges.py`).
 3. `clipping.py` clips the gradient, and the optimizer updates the parameters,
-   unless `spikes.py` skips the step.
+   unless `spikes.py` skips the step. One that needs whole parameters goes through
+   `partitioned_optimizer.py`.
 4. The replicas average their parameters, if that is due.
 
 `lower.py` then wraps the step for `jax.jit`. Most other modules add one feature to the

@@ -41,7 +41,6 @@ from diamond.compiler.parallelism.sharding import (
 )
 from diamond.compiler.plan import Agreement, Exchange, MeshAxis, Plan
 from diamond.compiler.plan.cohort import Cohort
-from diamond.compiler.plan.roles import make_role_finder
 from diamond.compiler.plan.scopes import SCOPE
 from diamond.compiler.step.by_layer import mix_by_layer
 from diamond.compiler.step.moments import add_moment_patterns
@@ -269,10 +268,7 @@ def bind_outer(plan: Plan, agreement: Agreement) -> optax.GradientTransformation
     key = make_rule_key(agreement)
     *_, last = (phase for phase in plan.agreements if make_rule_key(phase) == key)
     num_steps = (last.stop or plan.steps) - agreement.rule_start
-    dims = {tensor.path: tensor.dims for tensor in plan.tensors}
-    roles = {tensor.path: tensor.role for tensor in plan.tensors if tensor.role}
-    find_role = make_role_finder(roles, dims)
-    return build_outer_optimizer(rule.outer, num_steps // rule.every, find_role)
+    return build_outer_optimizer(rule.outer, num_steps // rule.every, plan.find_role)
 
 
 def make_rule_key(agreement: Agreement) -> str:

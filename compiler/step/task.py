@@ -24,8 +24,8 @@ from diamond.compiler.parallelism.model_axes import UNSHARDED, ModelAxes
 from diamond.compiler.parallelism.stages.stacked_blocks import BLOCKS, PipelineParts
 from diamond.compiler.parallelism.whole_matrices import ParamLayout
 from diamond.compiler.plan.cohort import COHORT as COHORT
+from diamond.compiler.plan.roles import ArrayRole as ArrayRole
 from diamond.compiler.plan.roles import (
-    ArrayRole,
     Combination,
     list_dims,
     make_role_finder,

@@ -116,11 +116,10 @@ INTRODUCTION = (
 )
 OPTIMIZER_NOTES = """\
 `mask` selects the parameters that decay, by patterns of their paths with spaces between
-them, as in `mask = "*kernel embed*"`. Without it, biases and the scales of norms decay
-too.
+them, as in `mask = "*kernel embed*"`, or by [role](roles.md), as in `"role:matrix"`.
+Without it, biases and the scales of norms decay too.
 
-`muon` orthogonalizes the hidden matrices, which it finds by the
-[names of their dims](language.md#names-of-dims), or else by their rank of 2. All other
+`muon` orthogonalizes the parameters whose [role](roles.md) is `matrix`. All other
 parameters get Adam, and `explain --show equations` lists which is which.
 `consistent_rms = 0.2` gives its updates about the size of Adam's, so that one rate
 serves both. Otherwise, set `adam_learning_rate`. Each replica orthogonalizes all

@@ -235,7 +235,7 @@ MAX_ROWS = 2 * 10**9
 # Logical dim names that `Tensor` shards, and names that it leaves replicated.
 SHARDED_DIMS = ("heads", "kv_heads", "mlp", "vocab")
 UNSHARDED_DIMS = ("embed", "expert", "none", "_")
-# Stands for `expert` in a Flax annotation until an `expert` axis asks for it. Muon and
+# Stands for `expert` in a Flax annotation until an `expert` axis asks for it. Roles and
 # `tile_topk` read the real name, and must not change for models that carry it anyway.
 ANNOTATED_EXPERT = "experts"
 

@@ -88,7 +88,7 @@ def _split_heads(block):
 class LinenBlock(nn.Module):
     @nn.compact
     def __call__(self, x, _=None):
-        h = _normalize(x, self.param("scale", nn.initializers.zeros, (WIDTH,)))
+        h = _normalize(x, self.param("scale", nn.initializers.zeros, WIDTH, "float32"))
         heads = (
             nn.DenseGeneral(SPLIT, use_bias=False, name=name)(h) for name in _BY_HEAD
         )

@@ -491,6 +491,7 @@ RECORDERS = {
     "scaled_sweep": record_sweep,
     "experts": record_stopped,
     "noisy": record_stopped,
+    "guessed_roles": record_stopped,
     "chats": record_chats,
     "nf4": record_stopped,
     "odd_zero": record_stopped,

@@ -15,6 +15,8 @@ how a batch is divided among devices.
 
 `weight_trace.py`, `block_chains.py` and `traced_blocks.py` find the repeated layers of
 a user's model in its trace, and run them in a loop, under `remat` or one at a time.
+`roles/` reads from that trace what each array is, by which `traced_adapters.py` and
+`factored_products.py` adapt the matrices that no known layer holds.
 """
 
 from diamond.runtime.core.models.build import make_module_factory as make_module_factory

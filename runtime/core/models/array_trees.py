@@ -6,6 +6,7 @@ such a tree are wrapped when it is built, and unwrapped before the user's code g
 
 import functools
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import jax
@@ -13,6 +14,7 @@ import jax.numpy as jnp
 import numpy as np
 from flax import nnx
 
+from diamond.compiler.backend.compat import run_jaxpr
 from diamond.runtime.core.models.modes import note_doubt
 
 
@@ -70,11 +72,38 @@ def has_equinox_state(node: Any) -> bool:
     return any(type(field).__name__ == "StateIndex" for field in fields)
 
 
-def _doubt_equinox_state(model: Any) -> None:
+def list_stateful_layers(model: Any) -> list[Any]:
+    """Returns the layers of a tree that update an `eqx.nn.State`."""
+
     def updates_state(node: Any) -> bool:
         return has_equinox_state(node) and getattr(node, "inference", True) is False
 
-    for layer in filter(updates_state, jax.tree.leaves(model, is_leaf=updates_state)):
+    return [*filter(updates_state, jax.tree.leaves(model, is_leaf=updates_state))]
+
+
+def trace_without_mesh(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a function for `route` that is traced as on a single device.
+
+    Equinox compares the type of a new state with that of the old one, which the loss
+    closes over. Under a mesh they differ, since only the former names that mesh.
+    """
+
+    def run(model: Any, *args: Any) -> Any:
+        shapes = jax.tree.map(lambda x: jax.ShapeDtypeStruct(x.shape, x.dtype), args)
+        with jax.sharding.use_abstract_mesh(jax.sharding.AbstractMesh((), ())):
+            trace = jax.make_jaxpr(
+                functools.partial(function, model), return_shape=True
+            )
+            traced, result = trace(*shapes)
+        arguments = [*traced.consts, *jax.tree.leaves(args)]
+        leaves = run_jaxpr(traced, arguments, lambda x: x.primitive.name == "jit")
+        return jax.tree.unflatten(jax.tree.structure(result), leaves)
+
+    return run
+
+
+def _doubt_equinox_state(model: Any) -> None:
+    for layer in list_stateful_layers(model):
         note_doubt(
             f"`{type(layer).__name__}` updates an `eqx.nn.State`, which Diamond does "
             "not keep, so it is evaluated as in training: use a layer without state, "

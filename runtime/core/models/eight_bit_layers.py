@@ -193,7 +193,24 @@ def _multiply(
 ) -> jax.Array:
     def product(x: jax.Array, kernel: jax.Array) -> jax.Array:
         operands = (kernel, x) if is_kernel_first else (x, kernel)
-        return jax.lax.dot_general(*operands, **dict(options))
+        (summed, shared), others = options[0][1], dict(options[1:])
+        if len(summed[0]) == 1:
+            return jax.lax.dot_general(*operands, (summed, shared), **others)
+        # `int8` rotates blocks of one dim, which must not depend on a split by heads.
+        merged = [*map(_merge_summed, operands, summed, shared)]
+        batch = range(len(shared[0]))
+        numbers = tuple((x.ndim - 1,) for x in merged), (batch, batch)
+        return jax.lax.dot_general(*merged, numbers, **others)
 
     x, kernel = (right, left) if is_kernel_first else (left, right)
     return apply_kernel(product, x, EightBitKernel(kernel, products))
+
+
+def _merge_summed(
+    x: jax.Array, summed: Sequence[int], shared: Sequence[int]
+) -> jax.Array:
+    """Returns an operand of a product as `[*shared, *others, summed]`."""
+    others = (dim for dim in range(x.ndim) if dim not in (*summed, *shared))
+    return jax.lax.collapse(
+        x.transpose(*shared, *others, *summed), x.ndim - len(summed)
+    )

@@ -43,8 +43,8 @@ def make_example_keys(
         num_examples: Static length of the slice.
 
     Returns:
-        A key array of shape `keys.shape[:-1]`. Sampling from a key raises `ValueError`
-        unless the shape is `()`, or starts with 1 or a multiple of `num_examples`.
+        A key array of shape `keys.shape[:-1]`. Its samples depend on the slice, unless
+        their shape is `()`, or starts with 1 or a multiple of `num_examples`.
 
     Example:
         >>> data = jax.random.key_data(jax.random.key(0))
@@ -128,11 +128,9 @@ def _define_impl(num_examples: int | None) -> Hashable:
         if num_examples is None or not shape or shape[0] == 1 < num_examples:
             return jax.random.bits(get_threefry_key(data), shape, dtype)
         num_rows, remainder = divmod(shape[0], num_examples)
-        if remainder:
-            raise ValueError(
-                f"the model samples a random array of shape {shape} for "
-                f"{num_examples} examples: {SHAPE_ADVICE}"
-            )
+        if remainder:  # `random_draws.py` refuses this wherever a batch is divided.
+            key = jax.random.fold_in(get_threefry_key(data), data[KEY_WORDS])
+            return jax.random.bits(key, shape, dtype)
         example_shape = shape[1:] if num_rows == 1 else (num_rows, *shape[1:])
 
         def sample_row(index: jax.Array) -> jax.Array:

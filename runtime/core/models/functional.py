@@ -29,6 +29,8 @@ from diamond.compiler.step.task import BlockUse, Params
 from diamond.dsl.signatures import read_signature
 from diamond.runtime.core.models.array_trees import (
     TreeParam,
+    list_stateful_layers,
+    trace_without_mesh,
     unwrap_arrays,
     wrap_arrays,
 )
@@ -86,8 +88,8 @@ class FunctionalModule(NamedTuple):
         annotations: The result of `read_annotation` for each parameter, likewise.
         router: Implements `route`, if the blocks are found in traces of the model.
         block_order: The block in each row of a pipeline's stack, if it has one.
-        rewrite: Turns a function for `route` into one that computes the same in a
-            better way, as `traced_adapters.py` does.
+        rewrite: Turns a function for `route` into one that computes the same from a
+            trace of it, as `traced_adapters.py` does.
     """
 
     init: Callable[[jax.Array], Params]
@@ -240,6 +242,7 @@ class _SplitModule(NamedTuple):
         table_paths: The parameters of `nnx.Embed` layers.
         blocks_path: Where the module has its blocks.
         num_blocks: How many they are.
+        has_outside_state: Whether a layer updates a state that its caller holds.
     """
 
     graph: Any
@@ -250,6 +253,7 @@ class _SplitModule(NamedTuple):
     table_paths: tuple[Path, ...]
     blocks_path: str
     num_blocks: int
+    has_outside_state: bool
 
 
 def _split_module(module: nnx.Module) -> _SplitModule:
@@ -273,6 +277,7 @@ def _split_module(module: nnx.Module) -> _SplitModule:
         frozenset(statistic_paths),
         find_tables(module),
         *locate_blocks(module),
+        not isinstance(module, nnx.Module) and bool(list_stateful_layers(module)),
     )
 
 
@@ -416,6 +421,7 @@ def _make_functional(
         tables=tuple("/".join(stringify_path(path)) for path in template.table_paths),
         num_blocks=template.num_blocks,
         block_use=BlockUse(path=template.blocks_path),
+        rewrite=trace_without_mesh if template.has_outside_state else None,
         frozen=frozenset(
             "/".join(stringify_path(path))
             for path, variable in flat_params.items()

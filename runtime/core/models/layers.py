@@ -215,7 +215,8 @@ class Dense(nnx.Module):
                 kernel = transpose_gradient(kernel)
             if self.fp32_output:
                 return fp32_einsum("ij,jk->ik", x, kernel)
-            return x @ kernel
+            # A group may keep a kernel in fp32, which must not widen later layers.
+            return (x @ kernel).astype(x.dtype)
 
         y = apply_kernel(multiply, x, self._read_own_kernel())
         if self.adapter is not None:

@@ -25,7 +25,7 @@ class PoolsVariables(nnx.Module):
     pooled_axes: tuple[str, ...]
 
     def list_unpooled(self) -> set[tuple[str, ...]]:
-        """Returns the paths of those that it writes from one device's examples."""
+        """Returns the paths of those that it may write from one device's examples."""
         raise NotImplementedError
 
 

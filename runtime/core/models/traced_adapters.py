@@ -176,6 +176,10 @@ def apply_adapters(model: FunctionalModule, lora: Lora) -> FunctionalModule:
             holder[name + ADAPTER_SUFFIX] = {"a": a, "b": b}
         return exported
 
+    def rewrite(function: Callable[..., Any]) -> Callable[..., Any]:
+        function = model.rewrite(function) if model.rewrite else function
+        return _factor_products(scale, function)
+
     variables = inner = model.variables
     if inner is not None:
         variables = inner._replace(merge=lambda x, *rest: inner.merge(fold(x), *rest))
@@ -183,7 +187,7 @@ def apply_adapters(model: FunctionalModule, lora: Lora) -> FunctionalModule:
         merge=lambda params: model.merge(fold(params)),
         export=export,
         variables=variables,
-        rewrite=functools.partial(_factor_products, scale),
+        rewrite=rewrite,
     )
 
 

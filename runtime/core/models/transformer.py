@@ -404,7 +404,9 @@ class TransformerModule(nnx.Module):
             x = self.vocab_group.copy_to_group(x)
         if self.head is None:
             return x, self.embed[...], 0, self._compute_token_logits(x)
-        return x, self.head.kernel[...], 1, self._compute_token_logits(x)
+        kernel = self.head.kernel[...]
+        x = x.astype(jnp.promote_types(x.dtype, kernel.dtype))  # It may be in fp32.
+        return x, kernel, 1, self._compute_token_logits(x)
 
     def __call__(self, tokens: jax.Array) -> jax.Array:
         """Maps ids `[examples, tokens]` to logits `[examples, tokens, vocab]`."""

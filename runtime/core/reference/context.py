@@ -8,7 +8,7 @@ warm-up is passed to them in an `ExchangeContext`.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from diamond.compiler.plan.roles import Roles
+from diamond.compiler.step.task import ArrayRole
 from diamond.runtime.core.reference import noise
 from diamond.runtime.core.reference.noise import Stream
 
@@ -40,7 +40,7 @@ class ExchangeContext:
     seed: int = 0
     outer_rank: int = 0
     dims: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    roles: Roles = field(default_factory=dict)
+    roles: Mapping[str, ArrayRole] = field(default_factory=dict)
     weights: tuple[float, ...] = ()
     frozen: tuple[str, ...] = ()
     is_unsent_kept: bool = False

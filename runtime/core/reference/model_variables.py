@@ -22,7 +22,6 @@ from typing import Any
 import jax
 import numpy as np
 
-from diamond.compiler.step.accumulation import replace_leaves
 from diamond.compiler.step.task import Task
 from diamond.dsl.vocabulary.queries.traits import keeps_statistics
 from diamond.runtime.core.reference import jax_ops, vectors
@@ -185,7 +184,10 @@ def _jit_joint_grad(
         if overwritten:
             differentiate = jax.grad(sum_losses, 1, has_aux=True, allow_int=True)
             own = jax.tree.leaves(differentiate(params, variables, batch)[0])
-            new = replace_leaves(new, {index: own[index] for index in overwritten})
+            leaves, treedef = jax.tree.flatten(new)
+            new = treedef.unflatten(
+                own[i] if i in overwritten else x for i, x in enumerate(leaves)
+            )
         return grads, (losses, new)
 
     return jax.jit(run)

@@ -27,7 +27,7 @@ from fnmatch import fnmatchcase
 
 import numpy as np
 
-from diamond.compiler.plan.roles import Roles
+from diamond.compiler.step.task import ArrayRole
 from diamond.dsl.vocabulary import Expert, Features, Pipeline, Rows, Tensor, Zero
 from diamond.dsl.vocabulary.compression import NoCompression
 from diamond.dsl.vocabulary.parallelism import Sequence as SequenceStrategy
@@ -78,7 +78,7 @@ class ReplicaSharding:
     zero_order: tuple[tuple[str, int], ...] = ()
     may_pad: bool = True
     whole_dims: Mapping[str, int] = field(default_factory=dict)
-    roles: Roles = field(default_factory=dict)
+    roles: Mapping[str, ArrayRole] = field(default_factory=dict)
 
     @property
     def grid(self) -> tuple[int, ...]:

@@ -8,6 +8,7 @@ reading at `task.py`, which makes one from a *scheme*, the user's declaration of
    written in Python.
 2. `objective.py` gives any loss one form, with the casts of `precision.py`. The
    built-in losses are in `losses.py`, and the held-out metrics in `metrics.py`.
+   `roles.py` completes the table of what each of the model's arrays is.
 3. `block_use.py` finds out whether the model's repeated layers can run as a loop, and
    `block_search.py` finds those of a user's model. For a pipeline, `stages.py` cuts the
    model into parts, with the help of `loss_probe.py`.

@@ -51,11 +51,16 @@ def find_roles(
 ) -> tuple[Roles, dict[str, Use]]:
     """Returns the roles of a user's model, and any uses that its trace has shown."""
     roles, uses = model.roles, {}
-    if kept.guess:
+    if kept.guess:  # No stored array depends on the role of a variable.
         roles = kept.guess(roles, list_dims(model.dims))
-    elif shapes is not None and any(x.source == "guessed" for x in roles.values()):
-        roles, uses = _read_trace(model, objective, shapes)
-        roles = {**roles, **_decode_roles(kept.stored, model, uses)}
+    guessed = {
+        path
+        for path, role in roles.items()
+        if role.source == "guessed" and (role.kind == "state" or not kept.guess)
+    }
+    if shapes is not None and guessed:
+        found, uses = _read_trace(model, objective, shapes, guessed)
+        roles = {**roles, **found, **_decode_roles(kept.stored, model, uses)}
     if train.precision == "bf16":
         roles = {
             path: replace(role, is_exact=role.kind in ("buffer", "state"))
@@ -68,10 +73,12 @@ def find_roles(
 
 
 def _read_trace(
-    model: FunctionalModule, objective: Objective, shapes: BatchShapes
+    model: FunctionalModule,
+    objective: Objective,
+    shapes: BatchShapes,
+    guessed: set[str],
 ) -> tuple[Roles, dict[str, Use]]:
-    """Returns the roles with what a trace shows in the place of each guess."""
-    guessed = {path for path, role in model.roles.items() if role.source == "guessed"}
+    """Returns the roles that a trace shows for some arrays, and their uses."""
     variables = trace_init(model.variables.init) if model.variables else {}
     paths = [format_path(keys) for keys, _ in jax.tree.leaves_with_path(variables)]
 
@@ -87,7 +94,7 @@ def _read_trace(
     try:
         graph, inputs, num_losses = trace(1)
     except Exception:  # The checks of the user's code say what is wrong with it.
-        return model.roles, {}
+        return {}, {}
     params = {path: node for path, node in inputs.items() if path not in paths}
     uses = find_uses(graph, params, graph.outputs[:num_losses])
     found = {path: use.role for path, use in uses.items()}
@@ -111,7 +118,7 @@ def _read_trace(
         rule: Any = "unknown" if new.is_varying else "mean"
         rule = reader.find_combination(inputs[path], new) if reader else rule
         found[path] = ArrayRole("state", combination=rule)
-    return {**model.roles, **found}, uses
+    return found, uses
 
 
 def apply_groups(model: FunctionalModule, train: Train) -> Roles:

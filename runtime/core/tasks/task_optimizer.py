@@ -31,7 +31,6 @@ from diamond.compiler.optimizers.build import (
 )
 from diamond.compiler.parallelism.stages.block_paths import (
     BlockMap,
-    find_layer_dims,
     group_blocks,
 )
 from diamond.compiler.parallelism.stages.optimizer_by_blocks import (
@@ -111,12 +110,6 @@ def make_optimizer(
     is_by_blocks = is_by_blocks and not joins_shards
     # A built-in optimizer takes any part of a model, and one block is quicker to trace.
     num_shown = num_stacked if is_opaque or is_renamed else 1
-    if num_stacked and joins_shards and find_layer_dims(path):
-        raise ValueError(
-            "`pipeline` separates the blocks that the model stacks for a `scan`, "
-            f"whereas `muon` updates each stack as one array{NOT_BUILT}: use `zero`, "
-            "or another optimizer"
-        )
 
     def adapt(optimizer: Optimizer) -> Optimizer:
         if not is_lookahead(optimizer):
@@ -251,16 +244,20 @@ def _hold_buffers(task: Task, scheme: Scheme) -> Task:
     The optimizer's state keeps its structure. One from Python does what its author has
     written, and a server or `onebit` cannot treat any parameter apart.
     """
-    traits, params = task.optimizer_traits, task.abstract_params()
+    traits = task.optimizer_traits
     rebuild, mask_others = traits.rebuild, traits.mask_trained
-
-    def is_buffer(keys: tuple[Any, ...], _: Any = None) -> bool:
-        role = task.roles.get(format_path(keys))
-        return role is not None and role.kind == "buffer"
-
-    flags = jax.tree.leaves(jax.tree.map_with_path(is_buffer, params))
+    buffers = {path for path, role in task.roles.items() if role.kind == "buffer"}
     is_uniform = list_optimizing_servers(scheme) or any(iter_phases(scheme, OneBit))
-    if rebuild is None or traits.opaque or is_uniform or all(flags) or not any(flags):
+    if not buffers or rebuild is None or traits.opaque or is_uniform:
+        return task
+
+    def is_buffer(keys: tuple[Any, ...]) -> bool:
+        return format_path(keys) in buffers
+
+    flags = {
+        is_buffer(keys) for keys, _ in jax.tree.leaves_with_path(task.abstract_params())
+    }
+    if flags != {False, True}:
         return task
 
     def hold(keys: tuple[Any, ...], x: jax.Array) -> jax.Array:
@@ -270,6 +267,7 @@ def _hold_buffers(task: Task, scheme: Scheme) -> Task:
         inner = rebuild(*args, **kwargs)
 
         def update(gradients: Any, state: Any, params: Any = None) -> Any:
+            gradients = jax.tree.map_with_path(hold, gradients)  # Then none is sent.
             updates, state = inner.update(gradients, state, params)
             return jax.tree.map_with_path(hold, updates), state
 

@@ -109,13 +109,12 @@ class StateReader:
         return (0 if choices == {0} else None) if choices else "constant"
 
     def _find_constant_degree(self, node: Node) -> Degree:
-        values = [
-            np.asarray(x.params.get("value", 0)) for x in (node, self._twins[node])
-        ]
-        if values[0].shape or values[0] == values[1] or not np.all(values):
+        values = [x.params.get("value", 0) for x in (node, self._twins[node])]
+        own, twin = (0.0 if np.ndim(x) else float(np.real(x)) for x in values)
+        if own == twin or not 0 < own * twin < math.inf:
             return "constant"
         # A variance divides by one less than the count, and a norm by its root.
-        return round(2 * math.log2(abs(values[1] / values[0]))) / 2
+        return round(2 * math.log2(twin / own)) / 2
 
     def _reduce(self, node: Node) -> Degree:
         """Returns the degree of a value that has lost the rows of its operands."""

@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from diamond.compiler.plan.roles import ArrayRole
+from diamond.compiler.step.task import ArrayRole
 from diamond.dsl.vocabulary import OneBit, PowerSgd, Sign
 from diamond.dsl.vocabulary.queries.traits import VECTOR_CODECS
 from diamond.runtime.core.reference.vectors import Array, Leaves
@@ -59,7 +59,7 @@ def _is_compressed(config: Any, leaf: Array, path: str, role: ArrayRole | None) 
     if leaf.ndim < 2:
         return isinstance(config, VECTOR_CODECS)
     if isinstance(config, PowerSgd):
-        if role and not role.has_matrices:
+        if role and role.kind not in ("matrix", "head", "table"):
             return False
         n, m = list_matrices(leaf, role).shape[-2:]
         # The factors have shapes [n, rank] and [m, rank].

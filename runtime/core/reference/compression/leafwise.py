@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from numpy.typing import DTypeLike
 
-from diamond.compiler.plan.roles import ArrayRole
+from diamond.compiler.step.task import ArrayRole
 from diamond.dsl.vocabulary import Term
 from diamond.runtime.core.reference import noise
 from diamond.runtime.core.reference.compression.leaf_selection import (

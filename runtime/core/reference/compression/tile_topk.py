@@ -17,11 +17,12 @@ References:
 """
 
 import math
+from itertools import permutations
 
 import ml_dtypes
 import numpy as np
 
-from diamond.compiler.plan.roles import ArrayRole
+from diamond.compiler.step.task import ArrayRole
 from diamond.dsl.vocabulary import TileTopK
 from diamond.runtime.core.reference.compression.leafwise import LeafContext
 from diamond.runtime.core.reference.compression.topk import LeafResidual
@@ -103,7 +104,12 @@ def list_tiles(
     else:
         split = max(len(sides) - 1, 0)
     inputs, outputs = math.prod(sides[:split]), math.prod(sides[split:])
-    inputs, outputs = (role and role.find_sides(shape)) or (inputs, outputs)
+    # A role counts if its matrices lie one after another, transposed or not.
+    for first, last in permutations((role.inputs, role.outputs)) if role else ():
+        if last and (*first, *last) == (*range(len(shape)),)[-len(first + last) :]:
+            inputs, outputs = (
+                math.prod(shape[x] for x in side) for side in (first, last)
+            )
     height, width = (
         max(d for d in range(1, min(n, limit) + 1) if n % d == 0)
         for n in (inputs, outputs)

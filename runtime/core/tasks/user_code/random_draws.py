@@ -66,6 +66,8 @@ class _Draw(NamedTuple):
 def check_random_draws(task: Task, scheme: Scheme, shapes: BatchShapes) -> None:
     """Rejects random arrays that neither belong to the examples nor are shared by all.
 
+    A batch that stays whole may have any.
+
     Only warns if such an array has as many rows as a microbatch has examples. The
     model then gets sound random numbers on this mesh, though other ones on another.
 
@@ -76,7 +78,8 @@ def check_random_draws(task: Task, scheme: Scheme, shapes: BatchShapes) -> None:
     num_shards = math.prod(a.size // a.repeats for a in axes if a.splits_batch)
     num_slices = num_shards * scheme.train.accumulate * count_microbatches(axes)
     num_examples, remainder = divmod(next(iter(shapes.values())).shape[0], num_slices)
-    if task.variables is None or remainder:  # Planning reports an uneven batch.
+    # Planning reports an uneven batch.
+    if task.variables is None or remainder or num_slices == 1:
         return
     draws = _trace_draws(task, shapes, num_examples)
     if not draws:

@@ -40,6 +40,8 @@ from diamond.runtime.extensions.external_models.graphs.operators.table import (
     list_arguments,
 )
 
+# The buffers of PyTorch's normalizations. The step combines any other by its role.
+STATISTICS = "running_mean", "running_var", "num_batches_tracked"
 # A graph file is not trusted, so an operator's result is limited to this many elements
 # for the batch of all devices, and to `MAX_RANK` dims.
 MAX_VALUES = 2**40
@@ -105,8 +107,8 @@ def run_graph(
 ) -> tuple[list[Any], dict[str, Any]]:
     """Returns a graph's outputs, and the new values of buffers.
 
-    Batch normalization takes its statistics over the mesh `axes`. `indices` and
-    `learned` are those of a `Subgraph`, if the graph is part of another.
+    Those among `STATISTICS` are pooled over `axes`. `indices` and `learned` are those
+    of a `Subgraph`, if the graph is part of another.
 
     Raises:
         ValueError: If an operator refuses its arguments, or a result is too large.
@@ -127,6 +129,9 @@ def run_graph(
         value, old = jax.lax.stop_gradient(jnp.asarray(frame.read(ref))), tensors[name]
         if value.shape != old.shape:
             raise ValueError(f"the graph changes the shape of the buffer `{name}`")
+        is_statistic = name.rpartition(".")[2] in STATISTICS
+        if axes and is_statistic and is_float(value) and ref not in frame.pooled:
+            value = jax.lax.pmean(value, axes)
         updates[name] = value.astype(old.dtype)
     rounded = graph.rounded if frame.has_bf16 else ()
     outputs = [
@@ -136,31 +141,11 @@ def run_graph(
     return jax.tree.map(jnp.asarray, outputs), updates
 
 
-def list_unpooled(graph: Graph) -> list[str]:
-    """Returns the buffers that a graph writes outside its batch normalizations."""
-
-    def is_pooled(ref: Ref) -> bool:
-        node = graph.nodes[int(ref.key)] if ref.kind == "node" else None
-        if node and node.op == "getitem":
-            return is_pooled(node.args["x"])
-        return bool(node and "batch_norm" in node.op and _spans_examples(node))
-
-    # Batch normalization also counts its calls, which are the same on all devices.
-    names = (name for name, ref in graph.updates.items() if not is_pooled(ref))
-    return [name for name in names if not name.endswith("num_batches_tracked")]
-
-
-def _spans_examples(node: Node) -> bool:
-    # PyTorch computes instance norm by reshaping `[N, C, ...]` to `[1, N * C, ...]` and
-    # applying batch norm, so a `batch_dim` of 1 reveals it. Its statistics belong to
-    # single examples, and are not pooled.
-    return node.batch_dim not in (None, 1)
-
-
 class _Frame:
     """The values that one run of a graph has computed so far.
 
-    `indices` has the number by which each node seeds its random draws.
+    `pooled` holds the results that are already averaged over the devices. `indices` has
+    the number by which each node seeds its random draws.
     """
 
     indices: Any
@@ -184,6 +169,7 @@ class _Frame:
             if (x.weight if isinstance(x, LowRank) else x).dtype == jnp.bfloat16
         }
         self.has_bf16 = bool(self._learned)
+        self.pooled: set[Ref] = set()
 
     def add_learned(self, refs: Iterable[Ref]) -> None:
         """Declares that inputs were computed from weights of the tensors' type."""
@@ -217,8 +203,9 @@ class _Frame:
             key: self.read(x, None if key == "attn_mask" else dtype)
             for key, x in node.args.items()
         }
-        is_sequence = any(isinstance(args.get(x), list | str) for x in ("x", "other"))
-        if is_sequence and name != "getitem":
+        if name == "getitem":
+            self.pooled |= {ref} if node.args["x"] in self.pooled else set()
+        elif any(isinstance(args.get(key), list | str) for key in ("x", "other")):
             # A graph file is not trusted, and could pass a list or a string as an
             # operand. Python would multiply that by repeating it, which could exhaust
             # memory.
@@ -230,7 +217,12 @@ class _Frame:
         if "draw" in wanted:
             args["draw"] = self._make_draw(index, node.batch_dim)
         if "axes" in wanted:
-            args["axes"] = self._axes if _spans_examples(node) else ()
+            # PyTorch computes instance norm by reshaping `[N, C, ...]` to
+            # `[1, N * C, ...]` and applying batch norm, so a `batch_dim` of 1 reveals
+            # it. Its statistics belong to single examples, and are not pooled.
+            is_pooled = node.batch_dim not in (None, 1)
+            args["axes"] = self._axes if is_pooled else ()
+            self.pooled |= {ref} if is_pooled else set()
         result = self._call(row, node, args, dtype or self._float)
         for leaf in jax.tree.leaves(result):
             shape = (abs(leaf),) if isinstance(leaf, int) else jnp.shape(leaf)

@@ -32,7 +32,7 @@ from diamond.runtime.extensions.external_models.graphs.graph import (
     TensorSpec,
 )
 from diamond.runtime.extensions.external_models.graphs.head import split_head
-from diamond.runtime.extensions.external_models.graphs.interpreter import list_unpooled
+from diamond.runtime.extensions.external_models.graphs.interpreter import STATISTICS
 
 
 class Layer(nnx.Module):
@@ -137,13 +137,12 @@ class GraphModule(PoolsVariables):
         return key
 
     def list_unpooled(self) -> set[tuple[str, ...]]:
-        """Returns the paths of the buffers that the model's own code writes."""
-        graph = self.graph_model.graphs.get("train")
-        return (
-            {tuple(name.split(".")) for name in list_unpooled(graph)}
-            if graph
-            else set()
-        )
+        """Returns the paths of the buffers that the model's own code may write."""
+        model = self.graph_model
+        # A live module has no graph until it is called.
+        names = model.graphs["train"].updates if model.graphs else model.tensors
+        paths = (tuple(name.split(".")) for name in names)
+        return {path for path in paths if path[-1] not in STATISTICS}
 
     def locate_blocks(self) -> tuple[str, int]:
         """Returns the path of the main list of blocks, and their number."""

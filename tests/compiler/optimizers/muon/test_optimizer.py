@@ -7,9 +7,10 @@ import numpy as np
 import optax
 import pytest
 
-from diamond.compiler.optimizers.muon.matrices import make_matrix_finder
 from diamond.compiler.optimizers.muon.optimizer import muon
+from diamond.compiler.plan.roles import list_dims, make_role_finder
 from diamond.dsl.vocabulary.optax.signatures import OPTIMIZERS
+from tests.helpers.roles import make_matrix_finder
 
 SHAPES = {"qkv": (6, 3, 2, 3), "out": (2, 3, 6), "up": (4, 12), "down": (12, 4)}
 SHAPES |= {"bias": (4,)}
@@ -52,7 +53,9 @@ def test_two_steps_equal_optax_s(arguments):
 
     rate = optax.linear_schedule(1.0, 0.5, 2)
     matrices = {"muon_weight_dimension_numbers": make_matrix_finder(DIMS)}
-    ours = train(muon(rate, dims=DIMS, **arguments))
+    ours = train(
+        muon(rate, find_role=make_role_finder({}, list_dims(DIMS)), **arguments)
+    )
     theirs = train(optax.contrib.muon(rate, **matrices, **arguments))
     assert jax.tree.structure(ours) == jax.tree.structure(theirs)
     for x, y in zip(jax.tree.leaves(ours), jax.tree.leaves(theirs), strict=True):

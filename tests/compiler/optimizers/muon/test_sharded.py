@@ -8,7 +8,6 @@ import optax
 import pytest
 
 import diamond
-from diamond.compiler.optimizers.muon.matrices import make_matrix_finder
 from diamond.compiler.passes.trace_task import plan_scheme
 from diamond.compiler.program.build import build_program
 from diamond.dsl.legality.rules import check_legality
@@ -27,6 +26,7 @@ from diamond.runtime.core.reference import ReferenceEngine
 from diamond.runtime.core.tasks.task import make_task
 from tests.helpers import islands, modules
 from tests.helpers.experts import EXPERT
+from tests.helpers.roles import make_matrix_finder
 from tests.helpers.shards import MODEL, Tokens, cut_scheme, tokens_at
 
 ARGUMENTS = {"learning_rate": 0.02, "weight_decay": 0.1, "adaptive": True}
@@ -78,7 +78,7 @@ def make_reference(scheme, **parts):
     task = make_task(scheme, **parts)
     # Without the names that `shard` rules give, which one device does not see either.
     dims = make_task(dataclasses.replace(scheme, parallelism=()), **parts).dims
-    matrices = make_matrix_finder(dims if "model" in parts else task.dims)
+    matrices = make_matrix_finder(dims if "model" in parts else task.dims, task.roles)
     theirs = optax.contrib.muon(**ARGUMENTS, muon_weight_dimension_numbers=matrices)
     optimizer = theirs
     if scheme.train.adapt:

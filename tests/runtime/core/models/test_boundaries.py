@@ -9,8 +9,8 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.compiler.optimizers.muon.matrices import find_matrix, list_dims
 from diamond.compiler.parallelism.layers.block_loop import LoopSettings, configure_loop
+from diamond.compiler.plan.roles import list_dims
 from diamond.compiler.program.estimation.count_work import count_work
 from diamond.dsl.cite import collect_citations
 from diamond.dsl.legality.layers import count_layers, get_layer_name
@@ -22,6 +22,7 @@ from diamond.runtime.core.models.boundaries import Boundary, count_anchor_rows
 from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.inference.decoders import CachedDecoder
 from tests.helpers.islands import fp64 as fp64
+from tests.helpers.roles import find_matrix
 
 MODEL = Transformer(5, 8, 2, 6, expansion=1.0, boundary=Bottleneck(3, every=2))
 GATED = replace(MODEL, boundary=Bottleneck(3, every=2, gated=True))

@@ -54,12 +54,12 @@ def test_what_has_no_dim_for_the_examples_is_shared(shape: tuple[int, ...]) -> N
 
 
 @pytest.mark.parametrize("shape", [(3,), (8, 6)])
-def test_what_does_not_begin_with_the_examples_is_refused(
+def test_what_does_not_begin_with_the_examples_differs_between_slices(
     shape: tuple[int, ...],
 ) -> None:
-    key = make_example_keys(DATA, jnp.uint32(0), 6)
-    with pytest.raises(ValueError, match=r"for 6 examples: sample `.examples, "):
-        jax.jit(lambda key: jax.random.uniform(key, shape))(key)
+    keys = (make_example_keys(DATA, jnp.uint32(first), 6) for first in (0, 6))
+    first, second = (jax.random.uniform(key, shape) for key in keys)
+    assert (first != second).all()
 
 
 def test_a_layer_that_is_computed_again_drops_the_same() -> None:

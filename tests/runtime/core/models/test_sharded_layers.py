@@ -252,6 +252,13 @@ def test_what_would_depend_on_the_mesh_is_refused_before_a_step(name: str) -> No
         compile_layer(*MISREAD[name], 2)
 
 
+@pytest.mark.filterwarnings("error:the model samples", "ignore:evaluations draw")
+@pytest.mark.parametrize("name", ["time_major", "split_keys"])
+def test_a_whole_batch_may_draw_in_any_layout(name: str) -> None:
+    program = compile_layer(*MISREAD[name], 1)
+    assert np.isfinite(program.step(train(program), batch_at(2))[1]["loss"]).all()
+
+
 @pytest.mark.slow
 def test_a_leading_dim_that_equals_the_examples_by_chance_trains_and_warns() -> None:
     with pytest.warns(UserWarning, match=r"shape \(4,\) for a microbatch of 4"):

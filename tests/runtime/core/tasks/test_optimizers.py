@@ -17,6 +17,7 @@ from diamond.compiler.optimizers.build import (
     build_schedule,
     check_mask,
 )
+from diamond.compiler.plan.roles import guess_by_rank
 from diamond.dsl.vocabulary.optax.signatures import (
     COUPLED_DECAY,
     OPTIMIZERS,
@@ -211,7 +212,7 @@ def test_only_what_the_mask_names_decays() -> None:
 def test_a_mask_that_names_nothing_is_refused() -> None:
     call = Call("adamw", (("lr", 1.0), ("mask", "*kernl")))
     with pytest.raises(ValueError, match="no parameter of the model: it has `b`"):
-        check_mask(call, PARAMS)
+        check_mask(call, PARAMS, guess_by_rank)
 
 
 def test_a_schedule_moves_the_learning_rate() -> None:

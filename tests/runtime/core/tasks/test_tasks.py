@@ -163,14 +163,13 @@ def test_fp64_reaches_a_loss_of_the_callers_own() -> None:
         holds_together(own_task(linear, loss, SGD, precision="fp64"), batch)
 
 
-@pytest.mark.parametrize("precision", ["fp32", "fp64"])
-def test_parameters_of_another_precision_are_refused(precision: str) -> None:
-    def narrow(rngs: nnx.Rngs) -> nnx.Module:
-        return nnx.Linear(3, 2, param_dtype=jnp.bfloat16, rngs=rngs)
-
-    message = rf"parameter `bias` .* bfloat16, .*`precision = {precision}` .*mixed"
-    with pytest.raises(ValueError, match=message):
-        own_task(narrow, CrossEntropy(), SGD, precision=precision)
+@pytest.mark.parametrize("precision", ["fp32", "bf16"])
+def test_narrow_parameters_are_widened(precision: str) -> None:
+    narrow = nnx.Linear(3, 2, param_dtype=jnp.bfloat16, rngs=nnx.Rngs(0))
+    task = own_task(narrow, CrossEntropy(), SGD, precision=precision)
+    kernel = task.init(jax.random.key(0))["kernel"]
+    assert kernel.dtype == jnp.float32
+    assert (kernel == narrow.kernel[...]).all()
 
 
 def test_wide_parameters_are_refused_in_fp32() -> None:

@@ -9,7 +9,6 @@ import pytest
 from flax.nnx.traversals import flatten_mapping
 
 import diamond
-from diamond.compiler.optimizers.muon.matrices import find_matrix
 from diamond.dsl.load import load_text
 from diamond.runtime.extensions.external_models.graphs.graph import (
     ROLES,
@@ -20,6 +19,7 @@ from diamond.runtime.extensions.external_models.graphs.graph import (
 )
 from diamond.runtime.extensions.external_models.graphs.interpreter import run_graph
 from diamond.runtime.extensions.external_models.graphs.operators.table import OPERATORS
+from tests.helpers.roles import find_matrix
 from tests.runtime.extensions.external_models.graphs.architectures import IDS
 from tests.runtime.extensions.external_models.graphs.mixtures import (
     MIXTURES,

@@ -8,7 +8,6 @@ from flax.nnx.traversals import flatten_mapping
 
 from diamond.compiler import plan
 from diamond.compiler.exchange.payloads.tiles import find_tiling
-from diamond.compiler.optimizers.muon.matrices import make_matrix_finder
 from diamond.compiler.step.model_variables import join_trees
 from diamond.compiler.step.task import EXAMPLE_INDICES, trace_init
 from diamond.dsl.vocabulary import Lora, MeanSquaredError, Scheme, Train
@@ -25,6 +24,7 @@ from diamond.runtime.extensions.external_models.graphs.graph import (
     TensorSpec,
 )
 from diamond.runtime.extensions.external_models.graphs.module import GraphModule
+from tests.helpers.roles import make_matrix_finder
 
 TENSORS = {
     "words.weight": TensorSpec((9, 2), "parameter", "table"),

@@ -202,6 +202,6 @@ def test_an_export_says_what_the_loss_has_trained(
 def test_a_name_of_peft_gets_the_pattern_that_it_means():
     paths = ["0/attention/query/weight", "0/attention/key/weight"]
     [finding] = check_group_paths(
-        Train(adapt=Lora(targets=("attention.query",))), paths
+        Train(adapt=Lora(targets=("attention.query",))), dict.fromkeys(paths, "matrix")
     )
     assert finding.help.endswith('write "*/attention/query"')

@@ -7,9 +7,10 @@ import pytest
 from flax import nnx
 
 import diamond
-from diamond.compiler.optimizers.muon.matrices import describe_muon, find_matrix
 from diamond.dsl.load import load_text
+from diamond.runtime.core.tasks import built_in
 from diamond.runtime.core.tasks.task import make_task
+from tests.helpers.roles import find_matrix
 
 MUON = "train { optimizer = muon(lr = 0.02); steps = 2 }\n"
 TRANSFORMER = """
@@ -59,7 +60,7 @@ def test_each_matrix_of_a_block_is_orthogonalized_by_itself():
     )
     np.testing.assert_allclose(keys, update(optax.contrib.muon(0.02), alone), atol=1e-5)
     assert np.ptp(np.abs(updates["embed"])) < 1e-3  # Adam's first step has one size.
-    _, muon, adam = describe_muon(task.dims, grads).splitlines()
+    _, muon, adam = task.optimizer_traits.describe().splitlines()[-3:]
     assert muon.count("blocks/*/") == muon.count("/kernel") == 4
     assert "embed, " in adam
     assert "places" in adam
@@ -67,19 +68,22 @@ def test_each_matrix_of_a_block_is_orthogonalized_by_itself():
 
 class Unnamed(nnx.Module):
     def __init__(self, rngs):
-        self.head = nnx.Linear(3, 2, rngs=rngs)
+        self.up = nnx.Linear(3, 2, rngs=rngs)
 
 
-def test_a_model_without_names_goes_by_rank():
+def test_a_model_without_names_or_a_batch_goes_by_rank():
     task = make_task(load_text(MUON)[0], model=Unnamed, loss=lambda model, batch: 0.0)
-    assert "Muon: head/kernel\n" in describe_muon(task.dims, task.abstract_params())
+    assert "Muon: up/kernel\n" in task.optimizer_traits.describe()
 
 
 @pytest.mark.filterwarnings("ignore:this checkpoint gave `muon`")
 def test_a_run_in_which_the_head_had_muon_goes_on(tmp_path, monkeypatch):
     text = "model mlp { width = 4; layers = 1 }\ndata digits { batch = 8 }\n" + MUON
     with monkeypatch.context() as patch:
-        patch.setattr("diamond.compiler.optimizers.muon.matrices._HEADS", ())
+        patch.setattr("diamond.compiler.plan.roles.is_head", lambda path: False)
+        # The built-in models are kept with their roles.
+        for name in ("_build_shard", "_build_cached"):
+            patch.setattr(built_in, name, getattr(built_in, name).__wrapped__)
         old = diamond.run(load_text(text)[0], tmp_path)
         momenta = diamond.restore(old.program, tmp_path).optimizer
     longer = load_text(text, overrides=["train.steps=3"])[0]
