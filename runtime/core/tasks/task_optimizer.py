@@ -19,7 +19,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import jax
-import jax.numpy as jnp
 import numpy as np
 import optax
 
@@ -50,8 +49,7 @@ from diamond.compiler.step.eval_params import find_eval_sources, name_optimizer_
 from diamond.compiler.step.lookups import select_tables
 from diamond.compiler.step.task import Numbers, OptimizerTraits, Task, trace_init
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
-from diamond.dsl.legality.timeline import iter_phases, list_optimizing_servers
-from diamond.dsl.vocabulary.compression import OneBit
+from diamond.dsl.legality.timeline import list_optimizing_servers
 from diamond.dsl.vocabulary.optax.signatures import is_own_optimizer
 from diamond.dsl.vocabulary.optax.traits import JOINS_SHARDS, NOT_ELEMENTWISE
 from diamond.dsl.vocabulary.parallelism import Rows
@@ -66,6 +64,7 @@ from diamond.dsl.vocabulary.scheme import Scheme
 from diamond.dsl.vocabulary.training import Call, Group, Train
 from diamond.runtime.base.console.hazards import note_hazard
 from diamond.runtime.core.models import FunctionalModule
+from diamond.runtime.core.tasks.buffers import hold_buffers
 from diamond.runtime.core.tasks.groups import Optimizer, ParamGroups
 from diamond.runtime.core.tasks.lookahead import adapt_lookahead, is_lookahead
 from diamond.runtime.core.tasks.optimizers import (
@@ -219,7 +218,7 @@ def expose_optimizer(task: Task, scheme: Scheme, *, cuts_blocks: bool = False) -
     scheme's own optimizer leaves the model's buffers alone.
     """
     rate = find_rate_schedule(scheme)
-    task = _hold_buffers(task, scheme)
+    task = hold_buffers(task, scheme)
     traits = task.optimizer_traits
     for _, rows in iter_strategies(scheme, Rows):
         # A guess by their rank would have given the tables to Muon.
@@ -236,53 +235,6 @@ def expose_optimizer(task: Task, scheme: Scheme, *, cuts_blocks: bool = False) -
     if has_population(scheme):
         task = vary_task(task, scheme.train.optimizer, (x.path for x in scheme.vary))
     return _expose_eval_params(task, scheme, cuts_blocks) if traits.opaque else task
-
-
-def _hold_buffers(task: Task, scheme: Scheme) -> Task:
-    """Keeps a buffer among the parameters from being decayed or sent.
-
-    The optimizer's state keeps its structure. One from Python does what its author has
-    written, and a server or `onebit` cannot treat any parameter apart.
-    """
-    traits = task.optimizer_traits
-    rebuild, mask_others = traits.rebuild, traits.mask_trained
-    buffers = {path for path, role in task.roles.items() if role.kind == "buffer"}
-    is_uniform = list_optimizing_servers(scheme) or any(iter_phases(scheme, OneBit))
-    if not buffers or rebuild is None or traits.opaque or is_uniform:
-        return task
-
-    def is_buffer(keys: tuple[Any, ...]) -> bool:
-        return format_path(keys) in buffers
-
-    flags = {
-        is_buffer(keys) for keys, _ in jax.tree.leaves_with_path(task.abstract_params())
-    }
-    if flags != {False, True}:
-        return task
-
-    def hold(keys: tuple[Any, ...], x: jax.Array) -> jax.Array:
-        return jnp.zeros_like(x) if is_buffer(keys) else x
-
-    def build(*args: Any, **kwargs: Any) -> Optimizer:
-        inner = rebuild(*args, **kwargs)
-
-        def update(gradients: Any, state: Any, params: Any = None) -> Any:
-            gradients = jax.tree.map_with_path(hold, gradients)  # Then none is sent.
-            updates, state = inner.update(gradients, state, params)
-            return jax.tree.map_with_path(hold, updates), state
-
-        return optax.GradientTransformation(inner.init, update)
-
-    def mask_trained(params: Any) -> Any:
-        mask = (
-            mask_others(params) if mask_others else jax.tree.map(lambda _: True, params)
-        )
-        return jax.tree.map_with_path(lambda keys, x: x and not is_buffer(keys), mask)
-
-    traits = traits._replace(
-        for_shards=traits.for_shards and build, rebuild=build, mask_trained=mask_trained
-    )
-    return task._replace(optimizer=build(), optimizer_traits=traits)
 
 
 def _expose_eval_params(task: Task, scheme: Scheme, is_cut: bool) -> Task:

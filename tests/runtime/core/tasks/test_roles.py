@@ -119,9 +119,15 @@ def test_the_scheme_s_optimizer_neither_decays_nor_sends_a_buffer():
     )
 
 
-def test_an_optimizer_from_python_does_what_it_says_to_a_buffer():
-    _, params, _ = train("", optimizer=optax.adamw(0.1, weight_decay=1))
-    np.testing.assert_allclose(params["frequencies"], 0.9 * FREQUENCIES, rtol=1e-6)
+@pytest.mark.parametrize(
+    "rest", [ZERO, ZERO.replace("zero", "zero(stage = 1)"), PIPELINE], ids=range(3)
+)
+@pytest.mark.parametrize("rows", [1, 24], ids=["whole", "sharded"])
+def test_an_optimizer_from_python_does_what_it_says_to_a_buffer(rows, rest):
+    model = MODEL | {"frequencies": FREQUENCIES[:rows, :1]}
+    program, params, _ = train("", rest, model, optax.adamw(0.1, weight_decay=1))
+    np.testing.assert_allclose(params["frequencies"], 0.9 * model["frequencies"], 1e-6)
+    program.certify()
 
 
 def test_a_group_selects_by_role_and_by_path():
