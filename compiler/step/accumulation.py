@@ -71,7 +71,7 @@ def make_gradient_fn(
 def replace_leaves(tree: Any, leaves: Mapping[int, Any]) -> Any:
     """Returns a tree with other leaves at some positions."""
     old, treedef = jax.tree.flatten(tree)
-    return treedef.unflatten(leaves.get(index, x) for index, x in enumerate(old))
+    return jax.tree.unflatten(treedef, [leaves.get(i, x) for i, x in enumerate(old)])
 
 
 def accumulate_gradients(

@@ -200,7 +200,7 @@ def _multiply(
         merged = [*map(_merge_summed, operands, summed, shared)]
         batch = range(len(shared[0]))
         numbers = tuple((x.ndim - 1,) for x in merged), (batch, batch)
-        return jax.lax.dot_general(*merged, numbers, **others)
+        return jax.lax.dot_general(merged[0], merged[1], numbers, **others)
 
     x, kernel = (right, left) if is_kernel_first else (left, right)
     return apply_kernel(product, x, EightBitKernel(kernel, products))

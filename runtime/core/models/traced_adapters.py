@@ -154,7 +154,7 @@ def _draw(key: jax.Array, numbers: np.ndarray, shape: Shape) -> jax.Array:
     def draw(number: jax.Array) -> jax.Array:
         return jax.random.normal(jax.random.fold_in(key, number), shape, jnp.float32)
 
-    return jax.vmap(draw)(numbers)
+    return jax.vmap(draw)(jnp.asarray(numbers))
 
 
 def apply_adapters(model: FunctionalModule, lora: Lora) -> FunctionalModule:

@@ -185,8 +185,9 @@ def _jit_joint_grad(
             differentiate = jax.grad(sum_losses, 1, has_aux=True, allow_int=True)
             own = jax.tree.leaves(differentiate(params, variables, batch)[0])
             leaves, treedef = jax.tree.flatten(new)
-            new = treedef.unflatten(
-                own[i] if i in overwritten else x for i, x in enumerate(leaves)
+            new = jax.tree.unflatten(
+                treedef,
+                [own[i] if i in overwritten else x for i, x in enumerate(leaves)],
             )
         return grads, (losses, new)
 

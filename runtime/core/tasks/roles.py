@@ -50,7 +50,8 @@ def find_roles(
     kept: KeptRoles,
 ) -> tuple[Roles, dict[str, Use]]:
     """Returns the roles of a user's model, and any uses that its trace has shown."""
-    roles, uses = model.roles, {}
+    roles = model.roles
+    uses: dict[str, Use] = {}
     if kept.guess:  # No stored array depends on the role of a variable.
         roles = kept.guess(roles, list_dims(model.dims))
     guessed = {

@@ -63,7 +63,7 @@ def _is_compressed(config: Any, leaf: Array, path: str, role: ArrayRole | None) 
             return False
         n, m = list_matrices(leaf, role).shape[-2:]
         # The factors have shapes [n, rank] and [m, rank].
-        return 2 * min(config.rank, n, m) * (n + m) < n * m
+        return bool(2 * min(config.rank, n, m) * (n + m) < n * m)
     if isinstance(config, Sign | OneBit):
         block = config.block if isinstance(config, Sign) else ONE_BIT_BLOCK
         return leaf.size >= block
