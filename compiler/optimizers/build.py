@@ -149,7 +149,10 @@ def check_mask(call: Call, params: optax.Params, find_role: RoleFinder) -> None:
     mask = dict(call.arguments).get("mask")
     if mask is None or any(jax.tree.leaves(make_mask_fn(str(mask), find_role)(params))):
         return
-    names = [format_path(path) for path, _ in jax.tree.leaves_with_path(params)]
+    ranks = {format_path(k): x.ndim for k, x in jax.tree.leaves_with_path(params)}
+    names = [*ranks]
+    if ROLE_PREFIX in str(mask):
+        names = sorted({ROLE_PREFIX + find_role(*pair).kind for pair in ranks.items()})
     raise ValueError(
         f'`mask = "{mask}"` of `{call.name}` matches no parameter of the model: it has '
         f"{join_words(names[:5], 'and')}"

@@ -282,7 +282,8 @@ class Program:
         Returns:
             A nested dict that `nnx.update` accepts, including batch statistics and
             other variables. For an ensemble or a population without `member`, each
-            array has a leading member dim.
+            array has a leading member dim. Under `adapt`, the factors stand beside the
+            untuned weights, which only `model` applies.
         """
         params = copy_shared(widen_frozen(self.plan, self._read_model(state, member)))
         has_members = find_member_axis(self.plan.axes) is not None and member is None

@@ -32,10 +32,7 @@ def check_groups(scheme: Scheme) -> Iterator[Finding]:
         if not (group.paths or group.role):
             advice = 'write patterns, such as `["head/*"]`, or a `role`'
             yield Finding("D156", "the group has no `paths`", place, help=advice)
-        elif group.role and (
-            group.anew or (scheme.train.adapt and not group.only_describes)
-        ):
-            cause = "start parameters `anew`" if group.anew else "train beside `adapt`"
+        elif group.role and (cause := _find_need_of_paths(scheme.train, group)):
             message = f"a group that selects by `role` cannot {cause}"
             advice = "name them in `paths` alone"
             yield Finding("D156", message, place, help=advice, is_unbuilt=True)
@@ -52,6 +49,15 @@ def check_groups(scheme: Scheme) -> Iterator[Finding]:
                     labels=(codec.label,),
                     is_unbuilt=True,
                 )
+
+
+def _find_need_of_paths(train: Train, group: Group) -> str | None:
+    """Says what a group does that is decided before the roles are known."""
+    if group.anew:
+        return "start parameters `anew`"
+    if group.treat_as:
+        return "change it by `treat_as`"
+    return "train beside `adapt`" if train.adapt and not group.only_describes else None
 
 
 def check_group_optimizers(
@@ -95,8 +101,7 @@ def check_group_paths(train: Train, roles: Mapping[str, str]) -> Iterator[Findin
             place, own = (*GROUPS, str(index), *field), replace(group, paths=(pattern,))
             matches = [path for path in paths if selects(own, path, roles[path])]
             subject = f'"{pattern}"' if group.paths else f"`role = {group.role}`"
-            # A corrected parameter has lost the role by which it was selected.
-            if not matches and not (group.role and group.treat_as):
+            if not matches:
                 message = f"`group`: {subject} matches no parameter of the model"
                 advice = f"names are {format_names(paths, similar_to=pattern)}"
                 if group.role:

@@ -15,8 +15,10 @@ from diamond.dsl.vocabulary.training import Group, Train
 # thus appears in their paths.
 ADAPTER_KEY = "adapter"
 # A matrix that no such layer holds has them beside it, under its name with this ending.
-ADAPTER_SUFFIX = f"_{ADAPTER_KEY}"
-_FACTOR = re.compile(rf"(.*?)(?:(?:^|/)(?:kernel_|weight_)?|_){ADAPTER_KEY}/[ab]")
+ADAPTER_SUFFIX = "_lora"
+_FACTOR = re.compile(
+    rf"(.*?)(?:(?:^|/){ADAPTER_KEY}|(?:(?:^|/)(?:kernel|weight))?{ADAPTER_SUFFIX})/[ab]"
+)
 # This parameter of an embedding or a head has the vectors of the `tokens` of `lora`.
 TOKEN_ROWS = "token_rows"
 # These are the names that Diamond, `transformers` and timm give to heads. `all-linear`
@@ -54,6 +56,16 @@ def is_head(path: str) -> bool:
     return not _HEADS.isdisjoint(path.split("/"))
 
 
+def is_last_layer(path: str) -> bool:
+    """Like `is_head`, for a matrix whose author may use those names for other things.
+
+    A `score` or a `classifier` may be a whole network, and `wg` the gate of an MLP.
+    """
+    parts = name_layer(path).split("/")
+    is_named = not {*parts[-2:]}.isdisjoint(_HEADS - {"wg"})
+    return is_named or "head" in parts or "router" in parts
+
+
 def name_layer(path: str) -> str:
     """Returns what `targets` calls a matrix, as `up/` for `up/kernel` or for `up`."""
     layer, _, name = path.rpartition("/")
@@ -65,11 +77,11 @@ def find_adapted_layer(path: str) -> str | None:
     """Returns the layer of a LoRA matrix, or None for any other parameter.
 
     Example:
-        >>> paths = "up/adapter/a", "up/kernel_adapter/b", "up_adapter/a", "up/b"
+        >>> paths = "up/adapter/a", "up/kernel_lora/b", "up_lora/a", "up_adapter/b"
         >>> [*map(find_adapted_layer, paths)]
         ['up/', 'up/', 'up/', None]
     """
-    found = _FACTOR.fullmatch(path) if ADAPTER_KEY in path else None
+    found = _FACTOR.fullmatch(path) if path.endswith(("/a", "/b")) else None
     return (found[1] and f"{found[1]}/") if found else None
 
 

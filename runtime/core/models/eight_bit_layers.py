@@ -197,10 +197,10 @@ def _multiply(
         if len(summed[0]) == 1:
             return jax.lax.dot_general(*operands, (summed, shared), **others)
         # `int8` rotates blocks of one dim, which must not depend on a split by heads.
-        merged = [*map(_merge_summed, operands, summed, shared)]
+        left, right = map(_merge_summed, operands, summed, shared)
         batch = range(len(shared[0]))
-        numbers = tuple((x.ndim - 1,) for x in merged), (batch, batch)
-        return jax.lax.dot_general(merged[0], merged[1], numbers, **others)
+        numbers = ([left.ndim - 1], [right.ndim - 1]), (batch, batch)
+        return jax.lax.dot_general(left, right, numbers, **others)
 
     x, kernel = (right, left) if is_kernel_first else (left, right)
     return apply_kernel(product, x, EightBitKernel(kernel, products))

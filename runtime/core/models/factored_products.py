@@ -23,7 +23,7 @@ from diamond.runtime.core.models.roles.parameters import match_reshaped_dims
 from diamond.runtime.core.models.weight_trace import is_gather
 
 # These change neither the values of an array nor their places.
-_CASTS = {"convert_element_type", "sharding_constraint", "name", "copy"}
+_COPIES = {"sharding_constraint", "name", "copy"}
 
 
 class Adapted(NamedTuple):
@@ -124,7 +124,10 @@ def _move(equation: Any, operands: list[Any], factor: jax.Array) -> list[jax.Arr
     is_whole = [own == size for own, size in zip(factor.shape, old, strict=False)]
     rank = factor.shape[-1]
     match name:
-        case _ if name in _CASTS:
+        case _ if name in _COPIES:
+            return [factor]
+        case "convert_element_type" if jnp.dtype(params["new_dtype"]).itemsize > 1:
+            # A model that quantizes its matrix does so to the merged one later, too.
             return [factor]
         case "transpose":
             return [factor.transpose(*params["permutation"], len(old))]

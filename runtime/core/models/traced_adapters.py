@@ -1,7 +1,7 @@
 """Gives LoRA's adapters to the matrices of any model, wherever it keeps them.
 
-The factors of a matrix W stand beside it among the parameters, as `W_adapter/a` and
-`W_adapter/b`. Both have the dims of W and then the rank. `a` has length 1 along the
+The factors of a matrix W stand beside it among the parameters, as `W_lora/a` and
+`W_lora/b`. Both have the dims of W and then the rank. `a` has length 1 along the
 outputs of W, and `b` along its inputs, so that in any layout
 
     W' = W + (alpha / rank) sum_r a[..., r] b[..., r]

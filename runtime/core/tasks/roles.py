@@ -18,7 +18,7 @@ from diamond.compiler.step.task import BatchShapes, resize_batch, trace_init
 from diamond.dsl.diagnostics.diagnostic import NOT_BUILT
 from diamond.dsl.legality.finding import format_names
 from diamond.dsl.vocabulary import Pipeline, Scheme, SeparateModels
-from diamond.dsl.vocabulary.queries.groups import is_head, selects
+from diamond.dsl.vocabulary.queries.groups import is_last_layer, selects
 from diamond.dsl.vocabulary.queries.roles import iter_active_strategies
 from diamond.dsl.vocabulary.training import Train
 from diamond.runtime.base.console.hazards import note_hazard
@@ -27,7 +27,7 @@ from diamond.runtime.core.models import FunctionalModule
 from diamond.runtime.core.models.modes import note_doubt
 from diamond.runtime.core.models.roles.graph import Graph, Node
 from diamond.runtime.core.models.roles.parameters import Use, find_uses
-from diamond.runtime.core.models.roles.state import StateReader, is_kept
+from diamond.runtime.core.models.roles.state import find_combinations, is_kept
 from diamond.runtime.core.tasks.objective import Objective, trace_objective
 
 _COMBINATIONS = {
@@ -99,26 +99,26 @@ def _read_trace(
     params = {path: node for path, node in inputs.items() if path not in paths}
     uses = find_uses(graph, params, graph.outputs[:num_losses])
     found = {path: use.role for path, use in uses.items()}
+    dims = list_dims(model.dims)
     for path, role in found.items():
         # An annotation may have named the outputs of a head `vocab`.
-        if role.kind == "matrix" and (
-            is_head(path) or model.roles[path].kind == "head"
-        ):
+        is_named = is_last_layer(path) or "vocab" in dims.get(path, ())
+        if role.kind == "matrix" and is_named:
             found[path] = replace(role, kind="head")
     written = {}
-    for path, new in zip(paths, graph.outputs[num_losses:], strict=False):
-        if path in inputs and is_kept(inputs[path], new):
+    for place, path in enumerate(paths, num_losses):
+        if path in inputs and is_kept(inputs[path], graph.outputs[place]):
             found[path] = ArrayRole("buffer")
         elif path in inputs:
-            written[path] = new
-    reader = None
+            written[inputs[path]] = place
+    doubled = None
     # A model may be written for one size of batch.
     with contextlib.suppress(Exception):
-        reader = StateReader(graph, trace(2)[0]) if written else None
-    for path, new in written.items():
-        rule: Any = "unknown" if new.is_varying else "mean"
-        rule = reader.find_combination(inputs[path], new) if reader else rule
-        found[path] = ArrayRole("state", combination=rule)
+        doubled = trace(2)[0] if written else None
+    rules = find_combinations(graph, doubled, written)
+    for path, node in inputs.items():
+        if node in rules:
+            found[path] = ArrayRole("state", combination=rules[node])
     return found, uses
 
 
@@ -128,7 +128,7 @@ def apply_groups(model: FunctionalModule, train: Train) -> Roles:
     params = flatten_mapping(trace_init(model.init), sep="/") if train.groups else {}
     for path, x in params.items():
         role = old = roles[path]
-        own = (group for group in train.groups if selects(group, path, old.kind))
+        own = (group for group in train.groups if selects(group, path))
         if kind := next((group.treat_as for group in own if group.treat_as), None):
             role = _correct(role, cast(Kind, kind), x.ndim)
         own = (group for group in train.groups if selects(group, path, role.kind))
@@ -144,7 +144,7 @@ def _correct(role: ArrayRole, kind: Kind, rank: int) -> ArrayRole:
     dims = tuple(sorted((*role.inputs, *role.outputs))) or tuple(range(rank))
     if kind in ("vector", "buffer"):
         return replace(role, kind=kind, inputs=(), outputs=dims)
-    if role.has_matrices:
+    if role.has_matrices and (kind != "matrix" or len(dims) == 2):
         return replace(role, kind=kind)
     if len(dims) < 2:
         return role
@@ -180,8 +180,8 @@ def check_state(scheme: Scheme, roles: Roles) -> None:
             "split_state",
             f"the model writes {names} from the examples of one device, in a way that "
             "is no mean, sum, maximum or minimum, so the result would depend on the "
-            "mesh: keep such a total, as in `count += ...`, and derive the rest from "
-            "it",
+            "mesh: store only such totals and means, or compute it from what "
+            "`diamond.gather_batch` returns",
         )
     loose = [axis.name for axis in axes if axis.is_loose]
     if loose and (names := select("increments", "sum", "max", "min")):
@@ -211,7 +211,7 @@ def describe_roles(model: FunctionalModule, of_muon: Collection[str]) -> str:
         name = "/".join("*" if key.isdecimal() else key for key in path.split("/"))
         if not role.is_stacked:
             rows.setdefault(_describe_role(role), {})[name] = None
-        if path in of_muon:
+        if path in of_muon and role.kind != "buffer":
             updates["Muon" if role.kind == "matrix" else "Adam"][name] = None
     kinds = get_args(Kind.__value__)
     titles = sorted(rows, key=lambda title: (kinds.index(title.split(",")[0]), title))

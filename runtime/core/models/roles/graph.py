@@ -8,6 +8,7 @@ A loop's body appears once. These nodes stand for what has no equation of its ow
     carry             the first value of what a loop carries, and the next one
     either            the same result of all branches, and then the branch's index
     custom            the result of a function with its own derivative, and its operands
+    gathered          what `gather_batch` returns for its operand
 """
 
 from collections import defaultdict
@@ -20,6 +21,7 @@ from diamond.compiler.backend.compat import (
     is_var,
     iter_inner_jaxprs,
 )
+from diamond.runtime.core.models.weight_trace import is_gather
 
 _CALLS = {"jit", "closed_call", "checkpoint", "remat2"}
 _CUSTOM_CALLS = {"custom_jvp_call", "custom_vjp_call"}
@@ -57,10 +59,13 @@ class Graph:
         nodes: All values, each after its operands, but for the next one of a `carry`.
         inputs: The node of each input variable.
         outputs: Those of the results.
+        escaped: The operands of effects, such as a write to a `jax.Ref`. The graph does
+            not show where they go.
     """
 
     def __init__(self, jaxpr: Any, data: Iterable[Any]) -> None:
         self.nodes: list[Node] = []
+        self.escaped: list[Node] = []
         self.inputs = {x: self._add("input", x.aval) for x in jaxpr.invars}
         self.outputs = self._open(jaxpr, [*self.inputs.values()])
         readers = defaultdict(list)
@@ -78,7 +83,8 @@ class Graph:
 
     def _open(self, body: Any, operands: Sequence[Node]) -> list[Node]:
         """Adds the values of a jaxpr, given its arguments, and returns its results."""
-        nodes = {x: self._add("constant", x.aval) for x in body.constvars}
+        constants = zip(body.constvars, body.consts, strict=True)
+        nodes = {x: self._add("constant", x.aval, value=c) for x, c in constants}
         nodes |= zip(body.invars, operands, strict=True)
 
         def read(x: Any) -> Node:
@@ -93,6 +99,8 @@ class Graph:
         name, params = equation.primitive.name, equation.params
         bodies = [*iter_inner_jaxprs(equation)]
         avals = [x.aval for x in equation.outvars]
+        if is_gather(equation):
+            return [self._add("gathered", avals[0], operands)]
         if name in _CALLS:
             return self._open(bodies[0], operands)
         if name in _CUSTOM_CALLS:
@@ -116,6 +124,7 @@ class Graph:
             results = self._open_loop(bodies[0], operands, start, start + count)
             pairs = zip(avals[count:], results[count:], strict=True)
             return results[:count] + [self._add("rows", a, [x]) for a, x in pairs]
+        self.escaped += operands if equation.effects else []
         self.nodes += [Node(name, aval, operands, params) for aval in avals]
         return self.nodes[len(self.nodes) - len(avals) :]
 

@@ -71,26 +71,38 @@ def find_uses(
         node: [_View(path, tuple((dim,) for dim in range(len(node.shape))))]
         for path, node in params.items()
     }
+    read = search([*graph.outputs, *graph.escaped], lambda node: node.inputs)
+    learned = search([*losses, *graph.escaped], _list_differentiated)
     uses: dict[str, list[Use]] = defaultdict(list)
     for position, node in enumerate(graph.nodes):
         pairs = [(i, x) for i, y in enumerate(node.inputs) for x in views.get(y, ())]
         if node.op == "custom":  # Its body has used the operands already.
             pairs = [(i, view) for i, view in pairs if i == 0]
-        if node.is_varying or node.op in _PRODUCTS:
+        if pairs and (node.op in _PRODUCTS or _meets_batch(node, pairs)):
             # In a product of two weights, either may be the other's input.
             is_clear = node.is_varying or len({i for i, _ in pairs}) == 1
             for i, view in pairs:
                 role = _read_use(node, i, view) if is_clear else ArrayRole("unknown")
                 uses[view.path].append(Use(role, position, view.loops))
         elif pairs:
+            if node.op == "mul":  # A matrix stays one under a mask, which is none.
+                pairs = [(i, x) for i, x in pairs if params[x.path] in learned] or pairs
             followed = (_follow(node, i, view) for i, view in pairs)
             views[node] = [*dict.fromkeys(filter(None, followed))]
-    read = search(graph.outputs, lambda node: node.inputs)
-    learned = search(losses, _list_differentiated)
     return {
         path: _choose(uses[path], len(node.shape), node in read, node in learned)
         for path, node in params.items()
     }
+
+
+def _meets_batch(node: Node, pairs: Sequence[tuple[int, _View]]) -> bool:
+    """Whether a node joins the views of its operands with a value of the batch."""
+    operands = dict(enumerate(node.inputs))
+    # Under `vmap`, a `cond` lets each example choose among forms of one parameter.
+    if node.op == "select_n" and len({view.path for _, view in pairs}) == 1:
+        del operands[0]
+    viewed = {i for i, _ in pairs}
+    return any(x.is_varying for i, x in operands.items() if i not in viewed)
 
 
 def _list_differentiated(node: Node) -> list[Node]:
@@ -128,7 +140,11 @@ def _read_use(node: Node, operand: int, view: _View) -> ArrayRole:
     elif node.op in _LOOKUPS and operand == 0:
         sizes = zip(node.params["slice_sizes"], node.inputs[0].shape, strict=True)
         outputs = [x for x, (taken, size) in enumerate(sizes) if taken == size]
-        kind, inputs = "table", [x for x in dims if x not in outputs]
+        inputs = [x for x in dims if x not in outputs]
+        # Rows of several dims may as well be the matrices of experts.
+        if len(view.select(outputs)) > 1 and view.select(inputs):
+            return ArrayRole("unknown")
+        kind = "table"
     elif any(isinstance(x, Jaxpr) for x in node.params.values()):
         return ArrayRole("unknown")  # Such as a kernel, or a `shard_map`.
     else:
@@ -150,7 +166,8 @@ def _follow(node: Node, operand: int, view: _View) -> _View | None:
             dims = (view.dims[x] for x in params["permutation"])
         case "broadcast_in_dim":
             places = dict(zip(params["broadcast_dimensions"], view.dims, strict=True))
-            dims = (places.get(x, ()) for x in range(len(new)))
+            sizes = dict(zip(places, old, strict=True))
+            dims = (places[x] if sizes.get(x) == n else () for x, n in enumerate(new))
         case "reshape" | "squeeze" if old != new:
             dims = map(view.select, match_reshaped_dims(old, new))
         case "row":
@@ -169,9 +186,10 @@ def _follow(node: Node, operand: int, view: _View) -> _View | None:
             taken = view.select(gone)
             dims = (places.get(at, taken if n > 1 else ()) for at, n in enumerate(new))
         case _ if len(old) == len(new):
-            # A slice of one index has chosen a layer of a stack.
-            sizes = zip(view.dims, old, new, strict=True)
-            dims = (() if after == 1 < before else x for x, before, after in sizes)
+            # A slice of one index has chosen a layer of a stack, and a gain of one row
+            # is repeated for all.
+            triples = zip(view.dims, old, new, strict=True)
+            dims = (() if min(a, b) == 1 < max(a, b) else x for x, a, b in triples)
         case _:
             return None
     return view._replace(dims=tuple(dims))

@@ -5,6 +5,7 @@ import jax.numpy as jnp
 import numpy as np
 import optax
 import pytest
+from flax import nnx
 
 import diamond
 from diamond.compiler.plan.roles import ArrayRole
@@ -141,7 +142,7 @@ def test_a_group_selects_by_role_and_by_path():
 def test_a_group_corrects_a_role_and_explain_shows_it():
     muon = "optimizer = muon(lr = 0.02)"
     program, _, _ = train(f'{muon}; groups = [group(paths = ["out"], treat_as = head)]')
-    assert "Adam: blocks/*/bias, frequencies, out" in program.explain()
+    assert "Adam: blocks/*/bias, out" in program.explain()
     assert (
         "roles of arrays\n"
         "  matrix, from dims [0] to [1]: blocks/*/gate, blocks/*/up\n"
@@ -154,7 +155,28 @@ def test_a_group_corrects_a_role_and_explain_shows_it():
 def test_a_group_that_only_describes_leaves_its_arrays_frozen_under_lora():
     _, params, _ = train(f"precision = bf16; adapt = lora(rank = 2); {IN_FP32}")
     np.testing.assert_array_equal(params["out"], MODEL["out"])
-    assert np.any(params["out_adapter"]["b"])
+    assert np.any(params["out_lora"]["b"])
+
+
+def test_only_the_layer_of_that_name_is_a_head():
+    names = "score/0/kernel", "mlp/wg", "classifier/kernel", "head/hidden/kernel"
+    model = nnx.traversals.unflatten_mapping({x: draw(24, 24) for x in names}, sep="/")
+
+    def multiply(model, batch):
+        return sum(jnp.mean(batch["x"] @ w) for w in jax.tree.leaves(model))
+
+    roles = train("", model=model, function=multiply)[0].task.roles
+    assert [roles[name].kind for name in names] == ["matrix", "matrix", "head", "head"]
+
+
+def test_a_group_says_that_experts_are_a_stack():
+    def apply_all(model, batch):
+        return jnp.mean(jnp.einsum("bd,edf->bef", batch["x"], model["experts"]))
+
+    group = 'groups = [group(paths = ["experts"], treat_as = matrix)]'
+    for settings, outputs in ("", (0, 2)), (group, (2,)):
+        program = train(settings, model={"experts": draw(3, 24, 2)}, function=apply_all)
+        assert program[0].task.roles["experts"] == ArrayRole("matrix", (1,), outputs)
 
 
 def square(model, batch):
@@ -183,6 +205,7 @@ def test_an_unknown_role_is_named_until_a_group_tells_it(settings, recwarn):
             "groups = [group(role = head, anew = true)]",
             "cannot start parameters `anew`",
         ),
+        ("groups = [group(role = matrix, treat_as = head)]", "cannot change it"),
         ("adapt = lora(rank = 2); groups = [group(role = vector)]", "beside `adapt`"),
         ('adapt = lora(rank = 2, targets = ["up"])', r'so write "\*/up"'),
         (
@@ -191,9 +214,9 @@ def test_an_unknown_role_is_named_until_a_group_tells_it(settings, recwarn):
         ),
         ("adapt = lora(rank = 2, dropout = 0.1)", "`dropout` of `lora` needs"),
         ("adapt = lora(rank = 2, base = nf4)", "those of NNX or PyTorch"),
-        ('optimizer = adamw(lr = 1, mask = "role:table")', "matches no parameter"),
+        ('optimizer = adamw(lr = 1, mask = "role:table")', "it has role:buffer"),
     ],
-    ids=range(8),
+    ids=range(9),
 )
 def test_refusals(settings, message):
     with pytest.raises((ValueError, diamond.SchemeError), match=message):

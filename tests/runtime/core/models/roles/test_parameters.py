@@ -35,7 +35,14 @@ def multiply(w, x):
 
 multiply.defjvp(lambda primals, tangents: jax.jvp(multiply.fun, primals, tangents))
 
+
 # The shape of `w`, a function of `w` and the batch, and the inputs and outputs of `w`.
+def add_in_place(w, x):
+    total = jax.new_ref(x)
+    total[...] += w
+    return total[...] + lax.stop_gradient(w.max())
+
+
 MATRICES = {
     "plain": ((6, 3), lambda w, x: x @ w, (0,), (1,)),
     "one output": ((6, 1), lambda w, x: x @ w, (0,), (1,)),
@@ -106,6 +113,14 @@ MATRICES = {
         (0,),
         (1,),
     ),
+    "in each example's branch": (
+        (6, 6),
+        lambda w, x: jax.vmap(
+            lambda x: lax.cond(x.sum() > 0, lambda x, w: x @ w, lambda x, w: x, x, w)
+        )(x),
+        (0,),
+        (1,),
+    ),
     "stopped": ((6, 3), lambda w, x: x @ lax.stop_gradient(w), (0,), (1,)),
     "penalized": ((6, 3), lambda w, x: x @ w + jnp.sum(w * w), (0,), (1,)),
 }
@@ -131,6 +146,17 @@ OTHERS = {
         (5, 6),
         lambda w, x: jnp.einsum("btd,td->btd", x, w),
         ArrayRole("vector", (), (0, 1)),
+    ),
+    "gain": (
+        (1, 3),
+        lambda w, x: x @ (w * jnp.ones((6, 3))),
+        ArrayRole("vector", (), (1,)),
+    ),
+    "through a reference": ((6,), add_in_place, ArrayRole("vector", (), (0,))),
+    "chosen experts": (
+        (7, 6, 3),
+        lambda w, x: jnp.einsum("bti,btio->bto", x, w[to_tokens(x)]),
+        ArrayRole("unknown"),
     ),
     "score": ((6,), lambda w, x: x @ w, ArrayRole("vector", (), (0,))),
     "rotary": (
@@ -170,9 +196,20 @@ def test_what_is_no_matrix(name):
     assert read_role(shape, function) == role
 
 
+def test_a_mask_of_a_matrix_is_a_buffer():
+    def multiply_masked(w, mask, x):
+        return x @ (w * lax.stop_gradient(mask))
+
+    jaxpr = jax.make_jaxpr(multiply_masked)(*jnp.ones((2, 6, 3)), X).jaxpr
+    graph = Graph(jaxpr, jaxpr.invars[2:])
+    params = dict(zip(("w", "mask"), graph.inputs.values(), strict=False))
+    uses = find_uses(graph, params, graph.outputs)
+    assert [use.role.kind for use in uses.values()] == ["matrix", "buffer"]
+
+
 # Only these need the matrix with its update.
 MERGED = {"split", "ragged", "convolution", "normalized", "joined", "own derivative"}
-MERGED |= {"in a branch", "stopped", "penalized"}
+MERGED |= {"in a branch", "in each example's branch", "stopped", "penalized"}
 
 
 @pytest.mark.parametrize("name", [name for name in MATRICES if name != "cast"])

@@ -43,11 +43,18 @@ WRITES = {
         "increments",
     ),
     "examples seen": (INTEGERS, lambda old, x: old + len(x), "increments"),
+    "sizes": (
+        INTEGERS,
+        lambda old, x: old + np.array([0, len(x), x.size]),
+        "increments",
+    ),
     "last count": (INTEGERS, lambda old, x: count(x), "sum"),
     "steps": (INTEGERS, lambda old, x: old + 1, "equal"),
     "maximum": (FLOATS, lambda old, x: jnp.maximum(old, abs(x).max(0)), "max"),
     "minimum": (INTEGERS, lambda old, x: jnp.minimum(old, (9 * x).min(0)), "min"),
     "observer": (FLOATS, lambda old, x: 0.9 * old + 0.1 * x.min(0), "min"),
+    "by differences": (FLOATS, lambda old, x: old - 0.1 * (old - x.max(0)), "max"),
+    "negated": (FLOATS, lambda old, x: -2 * x.max(0), "min"),
     "history": (FLOATS, lambda old, x: jnp.roll(old, 1).at[0].set(x.max()), "max"),
     "was seen": (np.zeros(3, bool), lambda old, x: old | (x > 1).any(0), "max"),
     "average": (FLOATS, lambda old, x: 0.9 * old + 0.1 * x.mean(0), "mean"),
@@ -68,6 +75,13 @@ UNKNOWN = {
     "decayed count": (FLOATS, lambda old, x: 0.9 * old + count(x), "unknown"),
     "steps in use": (INTEGERS, lambda old, x: old + (count(x) > 0), "unknown"),
     "range": (FLOATS, lambda old, x: x.max(0) - x.min(0), "unknown"),
+    "listed": (INTEGERS, lambda old, x: old + np.array([1, 1, len(x)]), "unknown"),
+    "stacked": (INTEGERS, lambda old, x: old + jnp.stack([1, 1, len(x)]), "unknown"),
+    "two maxima": (FLOATS, lambda old, x: x.max(0) + (-x).max(0), "unknown"),
+    "smoothed count": (FLOATS, lambda old, x: count(x) + 1, "unknown"),
+    "dropped": (FLOATS, lambda old, x: old + jnp.maximum(count(x) - 2, 0), "unknown"),
+    "per example": (FLOATS, lambda old, x: (old + x.sum(0)) / len(x), "unknown"),
+    "row by row": (FLOATS, lambda old, x: old + sum(row for row in x), "unknown"),
 }
 ALL = WRITES | APPROXIMATE | UNKNOWN
 REPLICAS = (
@@ -92,10 +106,10 @@ def loss(model, batch):
     return jnp.mean(model(batch["x"]) ** 2)
 
 
-def train(text, model, optimizer=None, batches=BATCHES, **options):
+def train(text, model, optimizer=None, batches=BATCHES, function=loss, **options):
     scheme = diamond.loads(text)
     program = diamond.compile(
-        scheme, model, loss, optimizer, batch=batches[0], **options
+        scheme, model, function, optimizer, batch=batches[0], **options
     )
     state = program.init(jax.random.key(0))
     for batch in batches:
@@ -107,6 +121,35 @@ def test_each_way_of_writing_has_its_rule():
     task = make_task(diamond.Scheme("one"), model=Writer(ALL), loss=loss, shapes=SHAPES)
     found = {name: task.roles[f"kept/{name}"].combination for name in ALL}
     assert found == {name: rule for name, (_, _, rule) in ALL.items()}
+
+
+def test_what_every_device_has_gathered_is_not_added_up():
+    def gathering_loss(model, batch):
+        return loss(model, diamond.gather_batch(batch))
+
+    names = ["count", "by index", "balance", "queue"]
+    _, expected = train("train { steps = 2 }", Writer(names))
+    _, state = train(REPLICAS, Writer(names), function=gathering_loss)
+    jax.tree.map(np.testing.assert_allclose, state.variables, expected.variables)
+    model, scheme = Writer(["examples seen"]), diamond.Scheme("one")
+    task = make_task(scheme, model=model, loss=gathering_loss, shapes=SHAPES)
+    assert task.roles["kept/examples seen"].combination == "unknown"
+
+
+class Normalizer(Writer):
+    def __call__(self, x):
+        seen, mean = (self.kept[name] for name in self.names)
+        seen[...] += len(x)
+        mean[...] += (x.mean(0) - mean[...]) * len(x) / seen[...]
+        return self.linear(x)
+
+
+def test_a_mean_that_is_derived_from_a_count_is_refused_or_right():
+    model = Normalizer(["count", "average"])
+    with pytest.warns(UserWarning, match="`kept/average`.*`kept/count`"):
+        _, state = train(REPLICAS, model)
+    expected = np.mean([batch["x"] for batch in BATCHES], (0, 1))
+    np.testing.assert_allclose(state.variables["kept"]["average"], expected, atol=1e-6)
 
 
 @pytest.mark.parametrize("devices", [4, 1])
