@@ -214,7 +214,7 @@ def test_an_unknown_role_is_named_until_a_group_tells_it(settings, recwarn):
         ),
         ("adapt = lora(rank = 2, dropout = 0.1)", "`dropout` of `lora` needs"),
         ("adapt = lora(rank = 2, base = nf4)", "those of NNX or PyTorch"),
-        ('optimizer = adamw(lr = 1, mask = "role:table")', "it has role:buffer"),
+        ('optimizer = adamw(lr = 1, mask = "role:table")', "it has `role:buffer`"),
     ],
     ids=range(9),
 )
