@@ -10,6 +10,7 @@ import html
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -34,7 +35,7 @@ from diamond.runtime.core.training.trial import prepare_trials
 from diamond.runtime.tools.comparison.curves import make_target
 from diamond.runtime.tools.comparison.flat_table import list_evaluations
 from diamond.runtime.tools.comparison.grid import Grid
-from diamond.runtime.tools.comparison.journal import Journal
+from diamond.runtime.tools.comparison.journal import Journal, open_evaluations
 from diamond.runtime.tools.comparison.measures import TUNING_SEED
 from diamond.runtime.tools.comparison.summary import format_summary, summarize, to_json
 from diamond.runtime.tools.comparison.tracking import ComparisonLog
@@ -117,11 +118,10 @@ def compare(
     devices: int | None = None,
     log: MetricsCallback | None = None,
     as_written: bool = True,
+    journal: str | Path | None = None,
     **parts: Any,
 ) -> Comparison:
     """Trains schemes with several seeds, as `diamondc compare --steps` or `--to` does.
-
-    Unlike that command, it keeps no journal, so every call trains anew.
 
     Args:
         schemes: One scheme, a list of them, or a dict whose keys label the rows.
@@ -136,7 +136,8 @@ def compare(
             `"training_loss"` needs no held-out data.
         seeds: Trainings of each scheme, from its `train.seed` upwards.
         tune: Like `variants`, but each row gets its best combination, which is chosen
-            with a seed of its own. A variant that cannot take all of them is refused.
+            with a seed of its own. A row skips the paths that it does not have, and a
+            number sets the peak of a schedule.
         root: Directory or bucket that the schemes' file paths are relative to.
         data: Replaces each scheme's data. Its order is the same for all seeds.
         progress: Whether to report each training on stderr.
@@ -148,6 +149,8 @@ def compare(
             and `ddp/seed_0/evaluation/accuracy`. Trackers need a rising `step`, so it
             counts the steps of all trainings, and `ddp/seed_0/step` those of one.
         as_written: Whether a scheme is also trained without the values of `variants`.
+        journal: A file that keeps each finished training, as for `--journal`, so that
+            a later call does not repeat it. Without one, every call trains anew.
         **parts: `model`, `loss`, `optimizer`, `metrics` and `forward`, as for `run`.
             Pass the model as a function `rngs -> module`, so that the seeds change its
             initial weights.
@@ -157,7 +160,7 @@ def compare(
         diamond.runtime.failures.Failure: If the data or the devices do not match a
             scheme, or the schemes differ in their steps and there is no `to`.
     """
-    if not 1 <= seeds <= TUNING_SEED:
+    if not (isinstance(seeds, Integral) and 1 <= seeds <= TUNING_SEED):
         raise ValueError(f"`seeds` must be from 1 to {TUNING_SEED}, not {seeds}")
     if not (to is None or (isinstance(to, int | float) and math.isfinite(to))):
         raise ValueError('`to` takes a number, as in `to=0.9, metric="accuracy"`')
@@ -196,15 +199,18 @@ def compare(
                 reporter.note(text)
 
         prepare_trials(grid.count_devices(), peers, devices)
+        paths = [] if journal is None or peers.rank else [to_local_path(journal)]
         trainer = Trainer(
             target=target,
-            journal=Journal([], note),
+            journal=Journal(paths, note, way_out="pass another `journal`"),
             note=note,
             peers=peers,
             user_parts=user_parts,
             user_data=data,
             num_devices=devices,
             num_seeds=seeds,
+            evaluations=open_evaluations(paths, note),
+            needs_evaluations=True,
             log=ComparisonLog(log) if log and not peers.rank else None,
         )
         cells = grid.inspect(trainer, assume_machine, root=root)

@@ -236,7 +236,8 @@ def parse_link(text: str) -> Link:
     multiple=True,
     callback=parse_sweeps,
     help="Search these values of a hyperparameter on a separate seed, and compare each "
-    "scheme at its best value. If repeated, all combinations are tried.",
+    "scheme at its best value. If repeated, all combinations are tried. A scheme skips "
+    "the paths that it does not have.",
 )
 @click.option(
     "--journal",

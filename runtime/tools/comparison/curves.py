@@ -152,6 +152,7 @@ class ToTarget:
         report: Receives each point.
         record: Receives the step and all metrics of each evaluation.
         postpone: Maps a step that reaches the target to the step that must confirm it.
+            Without a target, every evaluation waits for that step.
     """
 
     target: Target = NO_TARGET
@@ -324,7 +325,7 @@ def follow(
         [1, 2, 3, 4, 6, 8, 11, 15, 20, 22]
     """
     points: list[Point] = []
-    due, step, judge = spacing.round_up(spacing.first), 0, None
+    due, step, judge = _find_next_step(points, target, spacing, postpone), 0, None
     for step, judge in enumerate(judges, 1):
         if step < due:
             continue
@@ -345,8 +346,12 @@ def _find_next_step(
     postpone: Callable[[int], int],
 ) -> int:
     """Returns the step of the next evaluation, or of the last if the curve is done."""
+
+    def align(step: int) -> int:
+        return spacing.round_up(postpone(step) if math.isinf(target.value) else step)
+
     if not points:
-        return spacing.round_up(spacing.first)
+        return align(spacing.first)
     step, value = points[-1]
     distance = target.measure_distance(value)
     if distance <= 0:
@@ -360,7 +365,7 @@ def _find_next_step(
             # Curves flatten, so a straight line arrives before the curve does.
             gap = round(distance * (step - last_step) / gain)
     gap = min(max(gap, spacing.least * unit), spacing.most * unit)
-    return spacing.round_up(step + max(math.ceil(gap), 1))
+    return align(step + max(math.ceil(gap), 1))
 
 
 def count_steps_to(target: Target | float, points: Sequence[Point]) -> float:

@@ -30,12 +30,14 @@ from diamond.runtime.failures import InvalidSchemeError
 from diamond.runtime.tools.comparison.curves import Target
 from diamond.runtime.tools.comparison.equal_steps import FinalMeasures, measure_final
 from diamond.runtime.tools.comparison.measures import (
+    TUNING_SEED,
     Entry,
     Measures,
     find_target,
     measure_entries,
 )
-from diamond.runtime.tools.comparison.trials import Candidate, Trainer
+from diamond.runtime.tools.comparison.trials import Candidate, Trainer, Trial
+from diamond.runtime.tools.comparison.tuning import Setting, Tuning
 from diamond.runtime.tools.comparison.variants import (
     Variant,
     VariantLoader,
@@ -66,12 +68,13 @@ class Refusal(NamedTuple):
 
 
 class Row[MeasuresT: (Measures, FinalMeasures)](NamedTuple):
-    """A variant's result."""
+    """A variant's result. If it had several settings, `search` has their trials."""
 
     variant: Variant
     label: str
     entry: Entry
     measures: MeasuresT
+    search: dict[Setting, Trial]
 
     @property
     def candidate(self) -> Candidate:
@@ -86,7 +89,6 @@ class Results(NamedTuple):
         target: The quality to which all were trained. After equal steps, it is
             infinite, and only names the metric.
         steps: The steps or `Rounds` that all took, or None if they had a target.
-        settings: What tuning tried for each scheme. Without tuning, one empty setting.
         rows: In the order of the variants. They have `FinalMeasures` after equal steps.
         refusals: The variants that have no row.
         is_halfway: Whether the target is what the first scheme has halfway.
@@ -94,7 +96,6 @@ class Results(NamedTuple):
 
     target: Target
     steps: int | None
-    settings: list[tuple[str, ...]]
     rows: list[Row[Any]]
     refusals: list[Refusal]
     is_halfway: bool = False
@@ -133,20 +134,21 @@ class Grid:
     ) -> None:
         self._variants = variants
         self._loader = loader
-        self._settings = list(dict.fromkeys(itertools.product(*tuning)))
-        self._loaded: dict[Variant, list[LoadResult]] = {}
+        tuner = Tuning(loader, tuning)
+        self._loaded: dict[Variant, dict[Setting, LoadResult]] = {}
         self._errors: dict[Variant, SchemeError | InvalidSchemeError] = {}
         for variant in variants:
             try:
-                loaded = [loader.load(variant, tuned) for tuned in self._settings]
-                for each in loaded:
+                loaded = tuner.load(variant)
+                for each in loaded.values():
                     check_support(each.scheme, "compare_to", InvalidSchemeError)
                     check_process_count(each.scheme.mesh, num_hosts)
                 self._loaded[variant] = loaded
             except (SchemeError, InvalidSchemeError) as error:
                 self._refuse(variant, error)
+        tuner.check_paths()
         self._schemes = {
-            variant: [each.scheme for each in loaded]
+            variant: [each.scheme for each in loaded.values()]
             for variant, loaded in self._loaded.items()
         }
         labels = label_variants(variants, self._schemes, are_paths=are_paths)
@@ -180,9 +182,7 @@ class Grid:
                 candidates = self._open_candidates(variant, label, trainer, root)
                 machines = {
                     setting: _share_machine(loaded.scheme, trainer, find_machine)
-                    for setting, loaded in zip(
-                        self._settings, self._loaded[variant], strict=True
-                    )
+                    for setting, loaded in self._loaded[variant].items()
                 }
                 entry = Entry(candidates, machines, engine)
                 for setting in candidates:
@@ -211,8 +211,7 @@ class Grid:
         return Results(
             target=trainer.target,
             steps=None,
-            settings=self._settings,
-            rows=[Row(*cell, each) for cell, each in zip(cells, measures, strict=True)],
+            rows=_make_rows(cells, measures, trainer),
             refusals=self._list_refusals(),
             is_halfway=is_halfway,
         )
@@ -232,14 +231,11 @@ class Grid:
             )
         if len({plan.batch for plan in plans}) > 1:
             trainer.note(as_warning("batches differ, so equal steps see unequal data"))
+        measures = [measure_final(cell.entry, trainer, num_seeds) for cell in cells]
         return Results(
             target=trainer.target,
             steps=lengths.pop(),
-            settings=self._settings,
-            rows=[
-                Row(*cell, measure_final(cell.entry, trainer, num_seeds))
-                for cell in cells
-            ],
+            rows=_make_rows(cells, measures, trainer),
             refusals=self._list_refusals(),
         )
 
@@ -247,7 +243,7 @@ class Grid:
         self, variant: Variant, label: str, trainer: Trainer, root: str | Path | None
     ) -> dict[tuple[str, ...], Candidate]:
         candidates = {}
-        for setting, loaded in zip(self._settings, self._loaded[variant], strict=True):
+        for setting, loaded in self._loaded[variant].items():
             scheme = loaded.scheme
             if trainer.peers.num_processes > 1 and not allows_extra_evaluations(scheme):
                 raise InvalidSchemeError(
@@ -292,6 +288,20 @@ class Grid:
             for variant, label in self._labelled
             if variant in self._errors
         ]
+
+
+def _make_rows(
+    cells: Sequence[Cell], measures: Sequence[Any], trainer: Trainer
+) -> list[Row[Any]]:
+    def recall_search(entry: Entry) -> dict[Setting, Trial]:
+        return {  # The trainer has kept these trials.
+            setting: trainer.run(each, each.scheme.train.seed + TUNING_SEED)
+            for setting, each in entry.candidates.items()
+            if len(entry.candidates) > 1
+        }
+
+    pairs = zip(cells, measures, strict=True)
+    return [Row(*cell, own, recall_search(cell.entry)) for cell, own in pairs]
 
 
 def _describe_error(error: SchemeError | InvalidSchemeError) -> str:

@@ -29,6 +29,7 @@ from diamond.runtime.tools.comparison.grid import Results, Row
 from diamond.runtime.tools.comparison.intervals import CONFIDENCE, Interval
 from diamond.runtime.tools.comparison.measures import TUNING_SEED, Measures, Price
 from diamond.runtime.tools.comparison.trials import Trial
+from diamond.runtime.tools.comparison.tuning import list_ends
 from diamond.runtime.tools.comparison.variants import (
     describe_exchange,
     describe_links,
@@ -64,8 +65,9 @@ def to_json(results: Results) -> dict[str, Any]:
     goal: dict[str, Any] = {unit: results.steps, "metric": results.target.metric}
     if results.steps is None:
         goal = {"target": convert(results.target), "confidence": CONFIDENCE}
+    settings = (setting for row in results.rows for setting in row.entry.candidates)
     return goal | {
-        "tuning": [setting for setting in results.settings if setting],
+        "tuning": [*filter(None, dict.fromkeys(settings))],
         "schemes": [
             {
                 "label": row.label,
@@ -74,6 +76,10 @@ def to_json(results: Results) -> dict[str, Any]:
                 "device": _name_devices(row.candidate.scheme.device),
                 **convert(row.measures._asdict()),
                 "trials": [describe_trial(trial) for trial in row.measures.trials],
+                "search": [
+                    {"setting": setting, **describe_trial(trial)}
+                    for setting, trial in row.search.items()
+                ],
             }
             for row in results.rows
         ],
@@ -261,15 +267,27 @@ def _describe_misses(row: Row[Measures], target: Target) -> Iterator[str]:
 
 
 def _describe_tuning(results: Results) -> Iterator[str]:
-    if results.settings == [()]:
+    rows = results.rows
+    if not any(row.measures.tuned for row in rows):
         yield "tuning: none"
         return
-    yield (
-        f"tuning: {format_count(len(results.settings), 'setting')} for each scheme, "
-        f"with a seed of their own (train.seed + {TUNING_SEED})"
+    counts = [format_count(len(row.entry.candidates), "setting") for row in rows]
+    is_equal = len({*counts}) == 1
+    budget = f"{counts[0]} for each scheme" if is_equal else "unequally many settings"
+    yield f"tuning: {budget}, with a seed of their own (train.seed + {TUNING_SEED})"
+    yield from format_table(
+        [
+            ["", row.label, *[count] * (not is_equal), " ".join(row.measures.tuned)]
+            for row, count in zip(rows, counts, strict=True)
+        ]
     )
-    chosen = [["", row.label, " ".join(row.measures.tuned)] for row in results.rows]
-    yield from format_table(chosen)
+    labels: dict[tuple[str, str], list[str]] = {}
+    for row in rows:
+        for place in list_ends(row.measures.tuned, [*row.entry.candidates]):
+            labels.setdefault(place, []).append(row.label)
+    for (path, end), names in labels.items():
+        subject = join_words(names, "and")
+        yield f"the best {path} of {subject} is at its {end} end: try beyond"
 
 
 def _describe_estimates(rows: list[Row[Any]]) -> Iterator[str]:

@@ -45,6 +45,7 @@ from diamond.runtime.tools.comparison.costs import await_mean
 from diamond.runtime.tools.comparison.curves import (
     SPACING,
     Point,
+    Spacing,
     Target,
     ToTarget,
     check_measurable,
@@ -199,11 +200,17 @@ class Trainer:
             return self._trials[candidate.digest, seed]
         # The target belongs to the key because it decides which steps are evaluated.
         # Journals store this key. The spacing's `multiple` follows from the scheme.
-        key = ("curve", candidate.digest, seed, *self.target, *SPACING[:-1])
+        key = former = ("curve", candidate.digest, seed, *self.target, *SPACING[:-1])
+        if math.isinf(self.target.value):
+            # A curve under the former key has other steps, but the same last value.
+            key = (*former, candidate.scheme.train.evaluate)
         name = f"{candidate.label}, seed {seed}"
-        stored = self.peers.run_on_first(
-            lambda: [self.journal.get(key), self.evaluations.get(key)]
-        )
+
+        def read_stored() -> list[object]:
+            found = key if self.journal.get(key) else former
+            return [self.journal.get(found), self.evaluations.get(found)]
+
+        stored = self.peers.run_on_first(read_stored)
         points, evaluations = _read_points(stored[0]), _read_evaluations(stored[1])
         if self.needs_evaluations and not evaluations:
             points = []
@@ -326,6 +333,10 @@ class Trainer:
             record=record,
             postpone=lambda step: int(self._await_mean(candidate, step)),
         )
+        # On the way to a target, the evaluations have to close in on it instead.
+        if math.isinf(self.target.value) and (gap := candidate.scheme.train.evaluate):
+            spacing = Spacing(gap, gap, gap, gap, is_relative=False)
+            until = replace(until, spacing=spacing, postpone=lambda step: step)
         return run_trial(open_trial, until).require_points(name), evaluations
 
 
