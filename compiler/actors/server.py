@@ -162,9 +162,18 @@ def make_update(
         return [g * jnp.asarray(rank_weights, g.dtype)[rank] for g in gradients]
 
     def merge_variable(
-        value: jax.Array, pulled: jax.Array, *pushed: jax.Array
+        rule: str | None, value: jax.Array, pulled: jax.Array, *pushed: jax.Array
     ) -> jax.Array:
         """Merges the members' values of a non-parameter variable into the server's."""
+        if not (is_stale or buffer):  # All members have begun with `value`.
+            stack = jnp.stack(pushed)
+            match rule:
+                case "increments":
+                    return value + (stack - value).sum(0, value.dtype)
+                case "sum":
+                    return stack.sum(0, value.dtype)
+                case "max" | "gradient" | "min":
+                    return stack.min(0) if rule == "min" else stack.max(0)
         # Counters advance by the member's increment. Batch statistics move towards the
         # members' mean, scaled like the parameter update.
         if not jnp.issubdtype(value.dtype, jnp.floating):
@@ -217,9 +226,11 @@ def make_update(
 
         values, variables_treedef = jax.tree.flatten(state.variables)
         pulled_variables = list(pushes[0].pulled[len(param_leaves) :])
-        values = jax.tree.map(
-            merge_variable, values, pulled_variables, *pushed_variables
-        )
+        rules = task.variables.combinations if task.variables else ()
+        rules = rules or ("mean",) * len(values)
+        values = [
+            *map(merge_variable, rules, values, pulled_variables, *pushed_variables)
+        ]
         merged = jax.tree.unflatten(variables_treedef, values)
         return state._replace(variables=merged)
 

@@ -77,7 +77,9 @@ def differentiate_jointly(
         )
         positions = np.ndindex(len(group), num_parts)
         finals = [_take(final_variables, i, j) for i, j in positions]
-        joint = _combine(task.variables.combinations, variables[group[0]], finals)
+        joint = combine_variables(
+            task.variables.combinations, variables[group[0]], finals
+        )
         next_variables = jax_ops.as_numpy(task.variables.start_next_step(joint))
         for rank, member in enumerate(group):
             new_variables[member] = next_variables
@@ -88,7 +90,9 @@ def differentiate_jointly(
     return results, tuple(new_variables)
 
 
-def _combine(rules: Sequence[str | None], old: Tree, finals: Sequence[Tree]) -> Tree:
+def combine_variables(
+    rules: Sequence[str | None], old: Tree, finals: Sequence[Tree]
+) -> Tree:
     """Returns the variables of a group, given those of each of its devices."""
     leaves, treedef = jax.tree.flatten(average_variables(finals))
     columns = [*zip(*map(jax.tree.leaves, finals), strict=True)]

@@ -13,6 +13,7 @@ the outer optimizer's step on a buffer of them.
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import jax
@@ -28,12 +29,14 @@ from diamond.dsl.vocabulary import (
     Replicas,
     Scheme,
     StaleSynchronous,
+    Synchronous,
 )
 from diamond.dsl.vocabulary.queries import members
 from diamond.runtime.core.reference import compression, jax_ops
 from diamond.runtime.core.reference.batches import Batch, add_example_indices
 from diamond.runtime.core.reference.consistency.outer import apply_outer_step
 from diamond.runtime.core.reference.engine import ReferenceEngine
+from diamond.runtime.core.reference.model_variables import combine_variables
 from diamond.runtime.core.reference.replay.rounds import Event
 from diamond.runtime.core.reference.state import ReferenceState
 from diamond.runtime.core.reference.updates import apply_gradients, set_schedule_step
@@ -286,6 +289,10 @@ class ServerReplay:
             return current + (pushed[0] - pulled)
 
         new_variables = [push.new_variables for push in pushes]
+        if engine.task.variables and isinstance(self._rule, Synchronous):
+            combine = partial(combine_variables, engine.task.variables.combinations)
+            finals = zip(*new_variables, strict=True)
+            return state._replace(variables=tuple(map(combine, old.variables, finals)))
         variables = jax.tree.map(
             update_variable, old.variables, pushes[0].old_variables, *new_variables
         )

@@ -9,6 +9,9 @@ import pytest
 from flax import nnx
 
 import diamond
+from diamond.compiler.actors.server import Push, make_update
+from diamond.compiler.actors.wire_format import WireFormat
+from diamond.compiler.step.state import StateArrays
 from diamond.runtime.core.reference import ReferenceEngine
 from diamond.runtime.core.tasks.task import make_task
 
@@ -172,6 +175,24 @@ def test_the_reference_engine_combines_alike():
         expected, _ = engine.step(expected, batch)
     for name, own in state.variables["kept"].items():
         np.testing.assert_allclose(own, expected.variables[0]["kept"][name], rtol=1e-6)
+
+
+def test_a_server_of_actors_combines_alike():
+    text = "mesh { site = 2 }\nreplicas over site { centralization = parameter_server }"
+    program, expected = train(text, Writer(WRITES), batches=BATCHES[:1])
+    wire_format = WireFormat(program.scheme, program.plan)
+    first, pushes = program.init(jax.random.key(0)), []
+    pulled = jax.tree.leaves((first.params, first.variables))
+    for rank, x in enumerate(np.split(BATCHES[0]["x"], 2)):
+        _, own = train("train { steps = 1 }", Writer(WRITES), batches=[{"x": x}])
+        arrays = jax.device_get(jax.tree.leaves((first.params, own.variables)))
+        pushes.append(Push(arrays, pulled, staleness=0, rank=rank))
+    optimizer = program.task.optimizer.init(first.params)
+    state = StateArrays(first.params, optimizer, {}, {}, first.variables)
+    update = make_update(program.scheme, program.task, program.plan, wire_format)
+    found = update(*jax.device_get((state, pushes)), 0).variables["kept"]
+    for name in WRITES:
+        np.testing.assert_allclose(found[name], expected.variables["kept"][name], 1e-6)
 
 
 LOCAL = "mesh { site = 2 }\nreplicas over site { consistency = local(every = 2) }"
