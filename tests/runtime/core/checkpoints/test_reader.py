@@ -72,7 +72,7 @@ def test_reading_changes_nothing(store, reader, warned):
     assert reader.latest_step() == 10
     assert reader.restore_latest(flat(0))["x"][0] == 1
     program = types.SimpleNamespace(abstract_state=flat(0), scheme=diamond.Scheme("a"))
-    program.task = types.SimpleNamespace(block_use=BlockUse())
+    program.task = types.SimpleNamespace(block_use=BlockUse(), roles={})
     program.executables = types.SimpleNamespace(padding=NO_PADDING)
     with pytest.warns(UserWarning, match="step 20 is corrupt"):
         state = diamond.restore(program, store.directory.parent)
