@@ -13,7 +13,6 @@ with the factors.
 """
 
 import functools
-import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -109,7 +108,7 @@ def adapt_matrices(
             by_inputs[roles[name].fold_shape(params[name].shape)[1]].append(name)
         for size, names in by_inputs.items():
             own = [numbers[drawn[name]] for name in names]
-            noise = _draw(key, np.concatenate(own), (size, lora.rank)) / math.sqrt(size)
+            noise = _draw(key, np.concatenate(own), (size, lora.rank)) * size**-0.5
             parts = jax.lax.split(noise, [*map(len, own)])
             for name, part in zip(names, parts, strict=True):
                 shape, order = (
@@ -154,7 +153,12 @@ def _draw(key: jax.Array, numbers: np.ndarray, shape: Shape) -> jax.Array:
     def draw(number: jax.Array) -> jax.Array:
         return jax.random.normal(jax.random.fold_in(key, number), shape, jnp.float32)
 
-    return jax.vmap(draw)(jnp.asarray(numbers))
+    # XLA would merge a later factor into the draw, which rounds otherwise than without
+    # `jit`.
+    noise: jax.Array = jax.lax.optimization_barrier(
+        jax.vmap(draw)(jnp.asarray(numbers))
+    )
+    return noise
 
 
 def apply_adapters(model: FunctionalModule, lora: Lora) -> FunctionalModule:

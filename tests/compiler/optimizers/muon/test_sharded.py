@@ -143,7 +143,7 @@ def test_the_plan_has_the_bytes_and_a_shard_of_the_momentum():
 
 
 def test_optax_s_own_is_refused_with_the_way_that_works():
-    scheme = cut_scheme(zero(1), precision="fp32")
+    scheme = cut_scheme(STAGES, model=FOUR_BLOCKS, precision="fp32")
     task = make_task(scheme, Tokens(), optimizer=optax.contrib.muon(0.02))
     with pytest.raises(ValueError, match=r"write `optimizer = muon\(...\)` in the"):
         plan_scheme(scheme, task, SHAPES)
