@@ -27,7 +27,7 @@ def logged():
     """Returns a comparison whose first variant is the scheme itself, and its log."""
     entries = []
     comparison = diamond.compare(
-        diamond.loads(TEXT),
+        diamond.loads(TEXT, "train.evaluate=2"),
         {RATE: [0.5, 0.1]},
         seeds=2,
         log=lambda metrics, step: entries.append((metrics, step)),
@@ -86,7 +86,7 @@ def test_the_log_names_row_and_seed_as_trackers_allow(logged):
 
 def test_no_point_of_a_curve_is_cheaper_than_its_round(logged):
     [line, _] = logged[0].plot(over="bytes").axes[0].lines
-    assert line.get_xdata() / ONE_MEAN == pytest.approx([1, 1, 1, 1, 2, 2])
+    assert line.get_xdata() / ONE_MEAN == pytest.approx([1, 1, 2, 2])
 
 
 @pytest.mark.usefixtures("own_rules")
