@@ -61,7 +61,7 @@ def is_last_layer(path: str) -> bool:
 
     A `score` or a `classifier` may be a whole network, and `wg` the gate of an MLP.
     """
-    parts = name_layer(path).split("/")
+    parts = path.split("/")
     is_named = not {*parts[-2:]}.isdisjoint(_HEADS - {"wg"})
     return is_named or "head" in parts or "router" in parts
 

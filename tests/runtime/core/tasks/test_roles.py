@@ -114,6 +114,9 @@ def test_the_scheme_s_optimizer_neither_decays_nor_sends_a_buffer():
         "optimizer = adamw(lr = 0.1, weight_decay = 1)", replicas
     )
     np.testing.assert_array_equal(params["frequencies"], FREQUENCIES)
+    optimizer = program.task.optimizer  # Other engines call it themselves.
+    updates, _ = optimizer.update(params, optimizer.init(params), params)
+    assert np.any(updates["out"]) and not np.any(updates["frequencies"])
     [row] = program.certify().rows
     assert (
         row.elements == sum(x.size for x in jax.tree.leaves(MODEL)) - FREQUENCIES.size
@@ -159,7 +162,7 @@ def test_a_group_that_only_describes_leaves_its_arrays_frozen_under_lora():
 
 
 def test_only_the_layer_of_that_name_is_a_head():
-    names = "score/0/kernel", "mlp/wg", "classifier/kernel", "head/hidden/kernel"
+    names = "score/0/kernel", "mlp/wg", "lm_head/w_MxN", "head/hidden/kernel"
     model = nnx.traversals.unflatten_mapping({x: draw(24, 24) for x in names}, sep="/")
 
     def multiply(model, batch):
