@@ -226,8 +226,8 @@ def make_update(
 
         values, variables_treedef = jax.tree.flatten(state.variables)
         pulled_variables = list(pushes[0].pulled[len(param_leaves) :])
-        rules = task.variables.combinations if task.variables else ()
-        rules = rules or ("mean",) * len(values)
+        known = task.variables.combinations if task.variables else ()
+        rules: Sequence[str | None] = known or ["mean"] * len(values)
         values = [
             *map(merge_variable, rules, values, pulled_variables, *pushed_variables)
         ]

@@ -59,7 +59,7 @@ from diamond.runtime.tools.comparison.identity import (
     hash_held_out,
     identify_training,
 )
-from diamond.runtime.tools.comparison.journal import Journal
+from diamond.runtime.tools.comparison.journal import Journal, Key
 from diamond.runtime.tools.comparison.names import RECORD_KEY, name_training
 from diamond.runtime.tools.comparison.programs import (
     SharedPrograms,
@@ -200,7 +200,8 @@ class Trainer:
             return self._trials[candidate.digest, seed]
         # The target belongs to the key because it decides which steps are evaluated.
         # Journals store this key. The spacing's `multiple` follows from the scheme.
-        key = former = ("curve", candidate.digest, seed, *self.target, *SPACING[:-1])
+        former: Key = ("curve", candidate.digest, seed, *self.target, *SPACING[:-1])
+        key = former
         if math.isinf(self.target.value):
             # A curve under the former key has other steps, but the same last value.
             key = (*former, candidate.scheme.train.evaluate)

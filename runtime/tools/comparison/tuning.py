@@ -57,7 +57,7 @@ class Tuning:
         try:
             loaded = self._loader.load(variant, setting)
         except SchemeError as error:
-            lacking = {*map(_find_lacking, error.diagnostics)} & {*setting}
+            lacking = {*setting}.intersection(map(_find_lacking, error.diagnostics))
             if not lacking:
                 raise
             self._errors |= dict.fromkeys(map(read_path, lacking), error)
@@ -83,7 +83,11 @@ class Tuning:
         if len(old) <= len(new):
             return override
         call = next((x for x in old if x not in new), old[0])
-        rates = {name: x for name, x in call.arguments if name in _RATES}
+        rates = {
+            name: x
+            for name, x in call.arguments
+            if name in _RATES and isinstance(x, int | float)
+        }
         if not rates or "." not in path:
             raise InvalidSchemeError(
                 f"tuning `{path}` would replace the schedule `{call.name}` by a "
