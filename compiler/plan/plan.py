@@ -21,7 +21,7 @@ from diamond.compiler.plan.messages import (
     StrategyTraffic,
     select_busiest_traffic,
 )
-from diamond.compiler.plan.roles import ArrayRole, name_role
+from diamond.compiler.plan.roles import RoleFinder, make_role_finder
 from diamond.compiler.plan.step_ranges import count_union, intersect_steps
 from diamond.compiler.plan.transports import Transport, estimate_mean_seconds
 from diamond.compiler.plan.work import Work
@@ -254,12 +254,11 @@ class Plan:
         is_loose = self.axis(exchange.agreement.axis).is_loose
         return exchange.route == "server" and not is_loose
 
-    def find_role(self, path: str, rank: int) -> ArrayRole:
-        """Returns what a parameter is. This is the plan's `RoleFinder`."""
-        tensor = next(
-            (x for x in self.tensors if x.path == path), TensorSpec(path, (), "")
-        )
-        return tensor.role or name_role(path, tensor.dims, rank)
+    @property
+    def find_role(self) -> RoleFinder:
+        """The function that tells what a parameter is."""
+        roles = {x.path: x.role for x in self.tensors if x.role}
+        return make_role_finder(roles, {x.path: x.dims for x in self.tensors})
 
     def axis(self, name: str) -> MeshAxis:
         """Returns the mesh axis called `name`, which must exist."""

@@ -68,8 +68,7 @@ class ArrayRole:
         """Returns the dims along which an array of this rank holds several layers."""
         return tuple(x for x in range(rank) if x not in (*self.inputs, *self.outputs))
 
-    def order_dims(self, rank: int) -> Dims:
-        """Returns the permutation that leads to `fold_shape`."""
+    def _order_dims(self, rank: int) -> Dims:
         return *self.list_stack_dims(rank), *self.inputs, *self.outputs
 
     def fold_shape(self, shape: Sequence[int]) -> tuple[int, int, int]:
@@ -82,6 +81,16 @@ class ArrayRole:
         sides = self.list_stack_dims(len(shape)), self.inputs, self.outputs
         count, rows, columns = (math.prod(shape[x] for x in dims) for dims in sides)
         return count, rows, columns
+
+    def fold(self, x: jax.Array) -> jax.Array:
+        """Returns an array as a stack of matrices, in its `fold_shape`."""
+        return x.transpose(self._order_dims(x.ndim)).reshape(self.fold_shape(x.shape))
+
+    def unfold(self, matrices: jax.Array, shape: Sequence[int]) -> jax.Array:
+        """Inverts `fold` for an array of the given shape."""
+        order = self._order_dims(len(shape))
+        ordered = matrices.reshape([shape[dim] for dim in order])
+        return ordered.transpose([*map(order.index, range(len(shape)))])
 
     def find_sides(self, shape: Sequence[int]) -> tuple[int, int] | None:
         """Returns the rows and columns of each matrix, if they lie one after another.

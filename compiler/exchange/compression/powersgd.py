@@ -34,7 +34,6 @@ from typing import NamedTuple
 
 import jax
 import jax.numpy as jnp
-import numpy as np
 
 from diamond.compiler.exchange.contract import Compressor, Leaves, Shape, map_with_index
 from diamond.compiler.exchange.payloads.low_rank import (
@@ -104,15 +103,12 @@ def powersgd(
     def to_matrices(leaf_index: int, leaf: jax.Array) -> jax.Array:
         if (role := roles.get(leaf_index)) is None:
             return leaf.reshape(_choose_matrix_shape(leaf.shape))
-        return leaf.transpose(role.order_dims(leaf.ndim)).reshape(
-            role.fold_shape(leaf.shape)
-        )
+        return role.fold(leaf)
 
     def to_leaves(matrices: Leaves, like: Leaves) -> Leaves:
         def to_leaf(leaf_index: int, x: jax.Array) -> jax.Array:
             shape, role = like[leaf_index].shape, roles.get(leaf_index)
-            order = role.order_dims(len(shape)) if role else range(len(shape))
-            return x.reshape([shape[dim] for dim in order]).transpose(np.argsort(order))
+            return role.unfold(x, shape) if role else x.reshape(shape)
 
         return map_with_index(to_leaf, matrices)
 

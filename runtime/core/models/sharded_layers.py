@@ -26,7 +26,7 @@ class PoolsVariables(nnx.Module):
 
     def list_unpooled(self) -> set[tuple[str, ...]]:
         """Returns the paths of those that it may write from one device's examples."""
-        raise NotImplementedError
+        return set()
 
 
 def adapt_layers(module: Any, statistics_axes: tuple[str, ...]) -> None:

@@ -111,12 +111,7 @@ def adapt_matrices(
             noise = _draw(key, np.concatenate(own), (size, lora.rank)) * size**-0.5
             parts = jax.lax.split(noise, [*map(len, own)])
             for name, part in zip(names, parts, strict=True):
-                shape, order = (
-                    params[name].shape,
-                    roles[name].order_dims(params[name].ndim),
-                )
-                part = part.reshape([shape[dim] for dim in order])
-                params[name] = part.transpose(np.argsort(order))
+                params[name] = roles[name].unfold(part, params[name].shape)
         return unflatten_mapping(params, sep="/")
 
     dims = flatten_mapping(model.dims, sep="/") | dict.fromkeys(added, ())
